@@ -106,9 +106,7 @@ def _name_replies(out: Path, described: FileDescriptorSet) -> None:
         stub = out / file.name.replace(".proto", "_pb2.pyi")
         text = stub.read_text()
         for method in (method for service in file.service for method in service.method):
-            request, reply = (
-                name.rpartition(".")[2] for name in (method.input_type, method.output_type)
-            )
+            request, reply = (name.rpartition(".")[2] for name in (method.input_type, method.output_type))
             begin = f"class {request}(_message.Message):\n"
             attribute = "__replies__" if method.server_streaming else "__reply__"
             text = text.replace(begin, f"{begin}    {attribute}: {reply}\n")
@@ -118,9 +116,7 @@ def _name_replies(out: Path, described: FileDescriptorSet) -> None:
 def _name_aspects(out: Path, described: FileDescriptorSet) -> None:
     """Writes a constant for each field of `Event.body`, with the type of its message. Raises `RuntimeError`."""
     messages = {
-        f".{file.package}.{message.name}": (file, message)
-        for file in described.file
-        for message in file.message_type
+        f".{file.package}.{message.name}": (file, message) for file in described.file for message in file.message_type
     }
     if ".souverix.internal.v1.Event" not in messages:
         return

@@ -126,9 +126,7 @@ async def assemble(
         if log is None:
             log = await stack.enter_async_context(open_log(config))
         links = links or Links()
-        replica = Replica(
-            config, log, event_signer, links, telemetry, credentials, known_invalidations
-        )
+        replica = Replica(config, log, event_signer, links, telemetry, credentials, known_invalidations)
         host = Host(replica, links, oidc, config_file)
         for install in features:
             install(host)
@@ -138,9 +136,7 @@ async def assemble(
 
 @contextlib.asynccontextmanager
 async def run_replica(
-    config: ControllerConfig,
-    known_invalidations: KnownInvalidations | None = None,
-    config_file: Path | None = None,
+    config: ControllerConfig, known_invalidations: KnownInvalidations | None = None, config_file: Path | None = None
 ) -> AsyncIterator[Replica]:
     """Runs a replica with all features for the duration of the block.
 
@@ -152,9 +148,7 @@ async def run_replica(
         if block_task is not None:
             block_task.cancel()
 
-    async with assemble(
-        config, known_invalidations=known_invalidations, config_file=config_file
-    ) as host:
+    async with assemble(config, known_invalidations=known_invalidations, config_file=config_file) as host:
         host.start()
         host.failure.add_done_callback(cancel_block)
         try:
@@ -178,10 +172,7 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
     """
     await asyncio.to_thread(check_data_format, config.controller.data_dir)
     if (connection_limit := allow_connections(config.agents.max_links)) < config.agents.max_links:
-        _log.warning(
-            "open file limit is too low for agents.max_links",
-            extra={"direct_links": connection_limit},
-        )
+        _log.warning("open file limit is too low for agents.max_links", extra={"direct_links": connection_limit})
     stop, serve_task, is_assembling = asyncio.Event(), asyncio.current_task(), False
 
     def on_signal() -> None:
@@ -211,9 +202,7 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
             if not (is_assembling and stop.is_set()):
                 raise
         except (RebuildRequired, DomainMoved, StoreFileCorrupt) as restart:
-            known_invalidations = (
-                restart.known_invalidations if isinstance(restart, RebuildRequired) else None
-            )
+            known_invalidations = restart.known_invalidations if isinstance(restart, RebuildRequired) else None
             if isinstance(restart, StoreFileCorrupt):
                 if time.monotonic() - repaired_s < MIN_REPAIR_INTERVAL_S:
                     raise

@@ -10,9 +10,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 
 if "GRPC_VERBOSITY" not in os.environ:
-    os.environ["GRPC_VERBOSITY"] = (
-        "NONE"  # Read once, when grpc is imported. gRPC's own log lines are not JSON.
-    )
+    os.environ["GRPC_VERBOSITY"] = "NONE"  # Read once, when grpc is imported. gRPC's own log lines are not JSON.
 # uvloop forks to start subprocesses. With gRPC's fork handlers, the child could write to open connections or crash.
 if "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
@@ -85,9 +83,7 @@ def main() -> None:
     required=True,
     help="TOML configuration file. See deploy/ for examples.",
 )
-@click.option(
-    "--etcd-binary", default=None, help="etcd executable to run if log.endpoints is not set."
-)
+@click.option("--etcd-binary", default=None, help="etcd executable to run if log.endpoints is not set.")
 @click.option(
     "--abandon-log",
     metavar="ID",
@@ -117,9 +113,7 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
     try:
         config = load_config(path)
         log = dataclasses.replace(
-            config.log,
-            etcd_binary=etcd_binary or config.log.etcd_binary,
-            abandon=abandon_log or config.log.abandon,
+            config.log, etcd_binary=etcd_binary or config.log.etcd_binary, abandon=abandon_log or config.log.abandon
         )
         replica = app.serve(dataclasses.replace(config, log=log), path)
         uvloop.run(_run_monitored(replica, log.lease_ttl_s))
@@ -139,11 +133,7 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
 
 @main.command()
 @click.option("--config", "path", type=click.Path(path_type=Path), required=True)
-@click.option(
-    "--liveness",
-    is_flag=True,
-    help="Check only that the process responds. Use this for liveness probes.",
-)
+@click.option("--liveness", is_flag=True, help="Check only that the process responds. Use this for liveness probes.")
 @click.option(
     "--wait",
     "wait_s",
@@ -249,8 +239,7 @@ for deferred in (
     DeferredCommand(
         "support-bundle",
         "controller.diagnosis.commands:bundle_command",
-        "Collect configuration, status, diagnostics, logs and versions into an archive, with secrets "
-        "redacted.",
+        "Collect configuration, status, diagnostics, logs and versions into an archive, with secrets redacted.",
     ),
     DeferredCommand(
         "move-log",

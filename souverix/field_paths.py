@@ -28,6 +28,4 @@ def changed_fields(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
     """
     paths = sorted(path for path in old.keys() | new.keys() if old.get(path) != new.get(path))
     parents = {path[:end] for path in paths for end, char in enumerate(path) if char == "."}
-    return [
-        path for path in paths if not (path in parents and "{}" in (old.get(path), new.get(path)))
-    ]
+    return [path for path in paths if not (path in parents and "{}" in (old.get(path), new.get(path)))]

@@ -112,9 +112,7 @@ def format_availability(reply: Any) -> str:
                 for endpoint in reply.etcd_endpoints
                 if enum_field_name(endpoint, "liveness") == "DOWN"
             ),
-            format_fault_tolerance(
-                reply.fault_tolerance if reply.HasField("fault_tolerance") else None
-            ),
+            format_fault_tolerance(reply.fault_tolerance if reply.HasField("fault_tolerance") else None),
         ]
     )
 

@@ -25,14 +25,11 @@ def extract_known_good_state(report: node_pb2.ActualState) -> node_pb2.KnownGood
     """Returns the `KnownGoodState` for a report, or None if the reported state does not qualify."""
     if report.runtime.health != node_pb2.RUNTIME_HEALTH_OK:
         return None
-    good_state = node_pb2.KnownGoodState(
-        report_time=report.report_time if report.HasField("report_time") else None,
-    )
+    good_state = node_pb2.KnownGoodState(report_time=report.report_time if report.HasField("report_time") else None)
     for component in report.components:
         is_updating = any(update.state in OPEN_UPDATE_STATES for update in component.updates)
         is_stuck = any(
-            latest_update.state == node_pb2.UPDATE_STATE_STUCK
-            for latest_update in started_updates(component)[:1]
+            latest_update.state == node_pb2.UPDATE_STATE_STUCK for latest_update in started_updates(component)[:1]
         )
         if is_updating or is_stuck or component.damage or component.files.changed_paths:
             return None

@@ -26,9 +26,7 @@ MANUAL_DELETION_KEY: Final = "manual_deletion"
 _MAX_LISTED_FIELDS: Final = 3
 
 
-def find_overwritten(
-    changes: Iterable[ManualChange], paths: Collection[str] | None
-) -> list[ManualChange]:
+def find_overwritten(changes: Iterable[ManualChange], paths: Collection[str] | None) -> list[ManualChange]:
     """Returns the manual changes that a write overwrites.
 
     `paths` lists the values that an update changes. None stands for a creation or deletion, which overwrites all.
@@ -37,11 +35,7 @@ def find_overwritten(
         return list(changes)
     roots = {path.partition(".")[0] for path in paths}
     written = {*paths, *(path.partition(".")[0] for path in paths if path != OWNER_PATH)}
-    return [
-        change
-        for change in changes
-        if not (roots if change.conflict else written).isdisjoint(change.fields)
-    ]
+    return [change for change in changes if not (roots if change.conflict else written).isdisjoint(change.fields)]
 
 
 def paths_overlap(first: str, second: str) -> bool:

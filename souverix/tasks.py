@@ -25,9 +25,7 @@ MAX_RESTART_DELAY_S = 30.0
 _spawned: set[asyncio.Task[Any]] = set()
 
 
-def spawn(
-    coroutine: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception], object] | None
-) -> asyncio.Task[T]:
+def spawn(coroutine: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception], object] | None) -> asyncio.Task[T]:
     """Starts `coroutine` as a background task. If it fails, logs the error and passes it to `on_failure`.
 
     `on_failure` closes whatever depends on the task, such as a session that the peer then reopens. Pass None only if
@@ -39,9 +37,7 @@ def spawn(
         # Retrieving a cancellation also releases its traceback, which can hold a gRPC call and its socket.
         with contextlib.suppress(asyncio.CancelledError):
             if isinstance(error := task.exception(), Exception):
-                _log.error(
-                    "background task failed", extra={"task": task.get_name()}, exc_info=error
-                )
+                _log.error("background task failed", extra={"task": task.get_name()}, exc_info=error)
                 if on_failure is not None:
                     on_failure(error)
 
@@ -62,8 +58,7 @@ async def restart_on_failure(create_coroutine: Callable[[], Coroutine[Any, Any, 
             if time.monotonic() - started_s > MAX_RESTART_DELAY_S:
                 delay_s = MIN_RESTART_DELAY_S
             _log.exception(
-                "background task failed; restarting",
-                extra={"task": coroutine_name(coroutine), "delay_s": delay_s},
+                "background task failed; restarting", extra={"task": coroutine_name(coroutine), "delay_s": delay_s}
             )
         await asyncio.sleep(delay_s)
         delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)

@@ -52,9 +52,7 @@ def _merge(path: Path, base: Any, ours: Any, theirs: Any, overlaps: list[Path]) 
     merged = {}
     for key in sorted(set().union(*objects)):
         base_value, our_value, their_value = (side.get(key, _ABSENT) for side in objects)
-        if (
-            value := _merge((*path, key), base_value, our_value, their_value, overlaps)
-        ) is not _ABSENT:
+        if (value := _merge((*path, key), base_value, our_value, their_value, overlaps)) is not _ABSENT:
             merged[key] = value
     return merged
 

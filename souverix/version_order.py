@@ -51,9 +51,7 @@ _GIT_HASH = re.compile(r"([\d.]+\.(?=\w+$))?(?!\d+\b|20\d{6}[a-f]\b)[\da-f]{7,}\
 
 #: The first number of a RHEL CoreOS version such as 418.94.202506251005-0, which means OpenShift 4.18 on RHEL 9.4.
 #: OpenShift 4.1 was written as "410.8", and 4.10 as "410.84".
-_RHCOS_OPENSHIFT_RELEASE = re.compile(
-    r"^4(?:(1)0(?=\.8\.)|(1?\d))(?=\.[89]\d?\.20\d{6}(?:\d{4})?\b)"
-)
+_RHCOS_OPENSHIFT_RELEASE = re.compile(r"^4(?:(1)0(?=\.8\.)|(1?\d))(?=\.[89]\d?\.20\d{6}(?:\d{4})?\b)")
 
 _PRERELEASE_SEPARATOR = re.compile(
     r"^[-._]?(?=(alpha|beta|canary|dev|nightly|pre|preview|rc|snapshot)(?![a-z]))", re.IGNORECASE
@@ -106,9 +104,7 @@ def read_version(text: str) -> Version | None:
         return None
     is_package = bool(_PACKAGE_MARKER.match(text))
     match = None if is_package else _SEMANTIC_VERSION.fullmatch(text)
-    if match is None and (
-        is_package or (_DOT_OR_REVISION.match(text) and not _GIT_HASH.match(text))
-    ):
+    if match is None and (is_package or (_DOT_OR_REVISION.match(text) and not _GIT_HASH.match(text))):
         match = _PACKAGE_VERSION.fullmatch(text)
     if match is None:
         return None

@@ -74,9 +74,7 @@ def explain_irreversible(
         return is_downgrade(newer, older) or (was_replaced and not is_downgrade(older, newer))
 
     for version, reason in sorted(irreversible_versions.items()):
-        is_reached = get_version_difference(version, running_version) is None or precedes(
-            version, running_version
-        )
+        is_reached = get_version_difference(version, running_version) is None or precedes(version, running_version)
         if is_reached and precedes(desired_version, version):
             return f"cannot roll back from version {version}: {reason}"
     return ""
@@ -91,9 +89,7 @@ def _rate_distance(desired_version: Version, actual_version: Version) -> Version
     desired, actual = desired_version.precedence, actual_version.precedence
     is_same_major = (actual.epoch, actual.numbers[0]) == (desired.epoch, desired.numbers[0])
     if actual > desired:
-        severity = (
-            drift_pb2.DRIFT_SEVERITY_LOW if is_same_major else drift_pb2.DRIFT_SEVERITY_MEDIUM
-        )
+        severity = drift_pb2.DRIFT_SEVERITY_LOW if is_same_major else drift_pb2.DRIFT_SEVERITY_MEDIUM
         return VersionDifference(severity, "ahead_of_desired")
     if not is_same_major:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_HIGH, "missing_major_release")

@@ -39,14 +39,7 @@ def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory
     ]
     server = start_process("kube-apiserver", command)
     address = f"https://127.0.0.1:{port}"
-    ready = (
-        "curl",
-        "--silent",
-        "--fail",
-        "--insecure",
-        "--header",
-        f"Authorization: Bearer {TOKEN}",
-    )
+    ready = ("curl", "--silent", "--fail", "--insecure", "--header", f"Authorization: Bearer {TOKEN}")
 
     def is_ready() -> bool:
         # The server makes its namespaces in the background, and may be ready before that.

@@ -34,10 +34,7 @@ ON_LOOPBACK = ServerNames(dns=(), ip=("127.0.0.1", "::1"))
 def authority_below(above: IssuingCa, domain: str, at: datetime, generation: int = 0) -> IssuingCa:
     """Creates the authority of a domain below another one."""
     key = new_tls_key()
-    return IssuingCa(
-        key,
-        (above.issue_ca(key.public_key(), domain, at, generation=generation), *above.certificates),
-    )
+    return IssuingCa(key, (above.issue_ca(key.public_key(), domain, at, generation=generation), *above.certificates))
 
 
 class CertificateTree:

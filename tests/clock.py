@@ -38,9 +38,7 @@ _real_ns = time.monotonic_ns
 
 
 @contextmanager
-def virtual_clock(
-    loop: asyncio.AbstractEventLoop, *, runs_in_real_time: bool = False
-) -> Iterator[Clock]:
+def virtual_clock(loop: asyncio.AbstractEventLoop, *, runs_in_real_time: bool = False) -> Iterator[Clock]:
     """Puts an event loop and the whole process on a virtual clock for the duration of the block."""
     with time_machine.travel(time.time()) as traveller, pytest.MonkeyPatch.context() as patch:
         clock = Clock(loop, patch, runs_in_real_time=runs_in_real_time)
@@ -157,9 +155,7 @@ class Clock:
 
     def _run_in_thread(self, *call: Any) -> asyncio.Future[Any]:
         work = self._run_in_executor(*call)
-        result: asyncio.Future[Any] = (
-            work if self._runs_in_real_time else self._loop.create_future()
-        )
+        result: asyncio.Future[Any] = work if self._runs_in_real_time else self._loop.create_future()
         result.add_done_callback(lambda _: work.cancel())
         self._in_threads[work] = result
         return result

@@ -16,9 +16,7 @@ APP: Final = "app"
 Document = Mapping[str, Any] | Struct
 
 
-def app(
-    version: str = "", configuration: Document | None = None, updater: str = ""
-) -> dict[str, ComponentSpec]:
+def app(version: str = "", configuration: Document | None = None, updater: str = "") -> dict[str, ComponentSpec]:
     """Returns the `components` of a policy or a node override; empty if no argument declares anything."""
     spec = ComponentSpec(target_version=version, configuration=configuration, updater=updater)
     if configuration is not None:
@@ -26,9 +24,7 @@ def app(
     return {APP: spec} if spec.ByteSize() else {}
 
 
-def running_app(
-    version: str = "", configuration: Document | None = None, **fields: Any
-) -> list[ComponentState]:
+def running_app(version: str = "", configuration: Document | None = None, **fields: Any) -> list[ComponentState]:
     """Returns the `components` of a node's report."""
     state = ComponentState(name=APP, version=version, configuration=configuration, **fields)
     if configuration is not None:

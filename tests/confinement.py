@@ -69,21 +69,14 @@ def _secure(channel: Callable[..., Any]) -> Callable[..., Any]:
 def use_memory_grpc(patch: pytest.MonkeyPatch) -> None:
     """Replaces gRPC's servers, channels and credentials with their in-memory equivalents."""
     patch.setattr(grpc.aio, "server", memory_channel.MemoryServer)
-    for api, channel in (
-        (grpc.aio, memory_channel.MemoryChannel),
-        (grpc, memory_channel.BlockingChannel),
-    ):
+    for api, channel in ((grpc.aio, memory_channel.MemoryChannel), (grpc, memory_channel.BlockingChannel)):
         patch.setattr(api, "insecure_channel", channel)
         patch.setattr(api, "secure_channel", _secure(channel))
     patch.setattr(grpc, "ssl_channel_credentials", memory_tls.Credentials)
     patch.setattr(grpc, "ssl_server_certificate_configuration", memory_tls.server_configuration)
     patch.setattr(grpc, "dynamic_ssl_server_credentials", memory_tls.ServerCredentials)
     patch.setattr(attempts, "_run_in_thread", _run_inline)
-    patch.setattr(
-        attempts,
-        "_fetch_chain",
-        lambda route, _: memory_channel.served_chain(route.target),
-    )
+    patch.setattr(attempts, "_fetch_chain", lambda route, _: memory_channel.served_chain(route.target))
 
 
 @contextmanager

@@ -123,9 +123,7 @@ def _examples_independent_of_imports() -> Iterator[None]:
     """Stops Hypothesis from drawing constants from imported modules, which depend on the tests that ran before."""
     with pytest.MonkeyPatch.context() as patch:
         if hypothesis.settings().derandomize:
-            patch.setattr(
-                "hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False
-            )
+            patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False)
         yield
 
 
@@ -157,9 +155,7 @@ def _seed_random(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture
-async def clock(
-    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Clock]:
+async def clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clock]:
     """The test's clock: virtual in a confined test, and otherwise real time that the test can advance."""
     in_real_time = "confinement" not in request.fixturenames
     with virtual_clock(asyncio.get_running_loop(), runs_in_real_time=in_real_time) as clock:

@@ -24,10 +24,7 @@ def merge_bug(controller: str) -> Iterator[None]:
 
     def apply_with_bug(state: FederationState, *arguments: Any) -> Any:
         function = keep_old_policy if state.controller == controller else merge
-        with (
-            patch("federation.state.state.merge", function),
-            patch("federation.state.fast_path.merge", function),
-        ):
+        with patch("federation.state.state.merge", function), patch("federation.state.fast_path.merge", function):
             return apply(state, *arguments)
 
     with patch.object(FederationState, "apply", apply_with_bug):

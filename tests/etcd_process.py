@@ -18,13 +18,7 @@ class EtcdProcess:
     """One etcd member. `tls`: the given flags enable TLS on its client port."""
 
     def __init__(
-        self,
-        starter: ProcessStarter,
-        binary: Path,
-        data: Path,
-        *flags: str,
-        tls: bool = False,
-        name: str = "test",
+        self, starter: ProcessStarter, binary: Path, data: Path, *flags: str, tls: bool = False, name: str = "test"
     ) -> None:
         self._starter = starter
         self._binary = binary

@@ -15,6 +15,4 @@ def seeds(count: int, *, thorough: int) -> pytest.MarkDecorator:
     """Parametrizes `seed` with `count` seeds, or `thorough` seeds in that profile. `-m hypothesis` selects them."""
     if settings.get_current_profile_name() == "thorough":
         count = thorough
-    return pytest.mark.parametrize(
-        "seed", [pytest.param(seed, marks=pytest.mark.hypothesis) for seed in range(count)]
-    )
+    return pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.hypothesis) for seed in range(count)])

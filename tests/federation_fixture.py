@@ -8,14 +8,7 @@ from typing import Any, TypeVar
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
-from federation.events.aspects import (
-    DOMAIN_SPEC,
-    GENESIS,
-    KEY_GRANT,
-    POLICY,
-    ROOT_SUCCESSION,
-    STREAM_SEALED,
-)
+from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_SUCCESSION, STREAM_SEALED
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
@@ -26,11 +19,7 @@ from federation.rules.root_succession import genesis_message, sign_succession
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
-from federation.writes.key_change import (
-    find_key_to_retire,
-    write_key_retirement,
-    write_planned_genesis,
-)
+from federation.writes.key_change import find_key_to_retire, write_key_retirement, write_planned_genesis
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend
@@ -58,9 +47,7 @@ START_MS = 1_700_000_000_000
 MAX_REPLAYS = 8
 
 
-def read_on(
-    search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Commit], reply: Any = None
-) -> Any:
+def read_on(search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Commit], reply: Any = None) -> Any:
     """Continues a search of `federation.sync.fork_search`. Returns its next question to the peer, or its outcome."""
     try:
         wanted = search.send(reply)
@@ -87,24 +74,17 @@ def genesis_of(
             autonomy=full_autonomy(),
         ),
         key=facts_pb2.KeyGrant(
-            controller=controller,
-            domain=domain,
-            key_id=signer.key_id,
-            public_key=signer.public_key,
+            controller=controller, domain=domain, key_id=signer.key_id, public_key=signer.public_key
         ),
     )
     genesis.signature = root_signer.sign(genesis_message(genesis))
     return genesis
 
 
-def sign_planned_genesis(
-    root_signer: Ed25519Signer, state: FederationState, public_key: bytes
-) -> facts_pb2.Genesis:
+def sign_planned_genesis(root_signer: Ed25519Signer, state: FederationState, public_key: bytes) -> facts_pb2.Genesis:
     """Returns the genesis that grants the root controller's next key."""
     previous = [write.body() for write in state.siblings(get_genesis_key(ROOT))]
-    return create_later_genesis(
-        root_signer, public_key, previous, START_MS, revokes_former_keys=False
-    )
+    return create_later_genesis(root_signer, public_key, previous, START_MS, revokes_former_keys=False)
 
 
 class MemoryController:
@@ -121,9 +101,7 @@ class MemoryController:
         self.signer = Ed25519Signer.generate()
         self.identity = Identity(name, domain, incarnation)
         self.root_chain = root_chain
-        self.state = FederationState(
-            name, Ed25519Verifier(), root_signer.public_key, root_chain=root_chain
-        )
+        self.state = FederationState(name, Ed25519Verifier(), root_signer.public_key, root_chain=root_chain)
         self.clock = HybridClock()
         self.now_ms = START_MS
         self._rollback_count = 0
@@ -193,9 +171,7 @@ class MemoryController:
         receipt = self.submit(lambda proposal: proposal.receive(peer, run))
         assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
 
-    def write_policy(
-        self, domain: str, version: str, *, subject: str = "policies/p1", **claims: Any
-    ) -> Write:
+    def write_policy(self, domain: str, version: str, *, subject: str = "policies/p1", **claims: Any) -> Write:
         """Writes a version of a policy. `claims` are arguments of `Proposal.write`."""
         claims.setdefault("principal", "user:test")
         if "request_id" in claims:
@@ -208,9 +184,7 @@ class MemoryController:
         known_invalidations = KnownInvalidations()
         for _ in range(MAX_REPLAYS):
             root_key = self.root_signer.public_key
-            state = FederationState(
-                self.name, Ed25519Verifier(), root_key, known_invalidations, self.root_chain
-            )
+            state = FederationState(self.name, Ed25519Verifier(), root_key, known_invalidations, self.root_chain)
             for commit in self.commits:
                 again = event_pb2.Commit.FromString(commit.SerializeToString())
                 state.apply(commit.offset, again)
@@ -225,15 +199,9 @@ class MemoryController:
         old = old or self.root_signer
         self.state_succession(sign_succession(roots.successions, roots.genesis_hash, old, new))
 
-    def state_succession(
-        self, succession: signing_key_pb2.RootSuccession, domain: str = ROOT
-    ) -> None:
+    def state_succession(self, succession: signing_key_pb2.RootSuccession, domain: str = ROOT) -> None:
         """Writes successions of the root key, without checking them."""
-        self.submit(
-            lambda p: p.write(
-                domain, f"domains/{domain}", ROOT_SUCCESSION, succession, principal="user:test"
-            )
-        )
+        self.submit(lambda p: p.write(domain, f"domains/{domain}", ROOT_SUCCESSION, succession, principal="user:test"))
 
     def grant_next_key(self, owner: MemoryController, key: Ed25519Signer) -> None:
         """Grants a key for a planned change. The root controller grants its own key with the root key."""
@@ -243,11 +211,7 @@ class MemoryController:
             self.submit(lambda p: write_planned_genesis(p, genesis, "user:test"))
             return
         grant = self.submit(lambda p: build_planned_grant(p, name, domain, key.public_key))
-        self.submit(
-            lambda p: p.write(
-                domain, f"controllers/{name}", KEY_GRANT, grant, principal="user:test"
-            )
-        )
+        self.submit(lambda p: p.write(domain, f"controllers/{name}", KEY_GRANT, grant, principal="user:test"))
 
     def change_key(self, parent: MemoryController | None = None) -> None:
         """Performs a planned key change. Only the root controller needs no `parent`."""
@@ -260,14 +224,10 @@ class MemoryController:
 
     def retire_keys(self) -> None:
         """Records the final positions of the keys that the current key replaces."""
-        while key_id := find_key_to_retire(
-            self.state, self.identity, self.signer.key_id, may_lack_events=False
-        ):
+        while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id, may_lack_events=False):
             self.submit(partial(write_key_retirement, old_key_id=key_id))
 
-    def expel(
-        self, controller: str, positions: Mapping[StreamId, Position] | None = None
-    ) -> facts_pb2.StreamSealed:
+    def expel(self, controller: str, positions: Mapping[StreamId, Position] | None = None) -> facts_pb2.StreamSealed:
         """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
         state = self.state
         domain = require_downstream_domain(state, self.identity.domain, controller)
@@ -278,9 +238,7 @@ class MemoryController:
             }
         sealed = build_revocation(state, controller, domain, positions, "compromised")
         self.submit(
-            lambda p: p.write(
-                domain, f"controllers/{controller}", STREAM_SEALED, sealed, principal="user:test"
-            )
+            lambda p: p.write(domain, f"controllers/{controller}", STREAM_SEALED, sealed, principal="user:test")
         )
         return sealed
 
@@ -288,11 +246,7 @@ class MemoryController:
         """Grants a new key to a controller below."""
         domain = require_downstream_domain(self.state, self.identity.domain, controller)
         grant = build_key_grant(self.state, controller, domain, public_key, self.now_ms)
-        self.submit(
-            lambda p: p.write(
-                domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"
-            )
-        )
+        self.submit(lambda p: p.write(domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"))
 
     def go_on(self) -> None:
         """Continues with the next incarnation and the present key."""
@@ -336,18 +290,13 @@ def root_controller(name: str = "global-control") -> MemoryController:
     root = MemoryController(name, ROOT, Ed25519Signer.generate())
     genesis = genesis_of(root.root_signer, name, root.signer)
     root.submit(
-        lambda proposal: proposal.write(
-            ROOT, f"domains/{ROOT}", GENESIS, genesis, principal=f"controller:{name}"
-        )
+        lambda proposal: proposal.write(ROOT, f"domains/{ROOT}", GENESIS, genesis, principal=f"controller:{name}")
     )
     return root
 
 
 def controller_below(
-    parent: MemoryController,
-    name: str,
-    domain: str,
-    autonomy: authority_pb2.Autonomy | None = None,
+    parent: MemoryController, name: str, domain: str, autonomy: authority_pb2.Autonomy | None = None
 ) -> MemoryController:
     """Returns a controller whose domain its parent has declared, after it has received that."""
     child = MemoryController(name, domain, parent.root_signer)

@@ -71,9 +71,7 @@ class MemoryStore:
         changes = self._state.table.commands.take_unsaved()
         self.balances.update(changes.balances)
         for group, rows in changes.values.items():
-            self.commands.update(
-                (format_row_key(group, name), aspects) for name, aspects in rows.items()
-            )
+            self.commands.update((format_row_key(group, name), aspects) for name, aspects in rows.items())
         for key in changes.balances:
             self.commands.pop(key, None)
         self._state.table.commands.mark_saved()
@@ -140,9 +138,7 @@ def contents(state: FederationState) -> dict[str, object]:
     return {
         "table": dict(state.table.items()),
         "subjects": {kind: sorted(held) for kind, held in state.table.subjects.items()},
-        "domains": {
-            s: sorted(state.table.find_domains(s)) for _, s in state.table.iter_all_subjects()
-        },
+        "domains": {s: sorted(state.table.find_domains(s)) for _, s in state.table.iter_all_subjects()},
         "streams": {
             stream: (
                 held.received,
@@ -154,19 +150,13 @@ def contents(state: FederationState) -> dict[str, object]:
                 held.keys,
                 held.skipped,
                 [(run.seal.sequence, list(run.writes)) for run in held.waiting],
-                [
-                    *map(held.index.read_page, range(held.index.closed_page_count)),
-                    held.index.copy_tail(),
-                ],
+                [*map(held.index.read_page, range(held.index.closed_page_count)), held.index.copy_tail()],
                 held.index.copy_bounds(0, held.index.closed_page_count),
             )
             for stream, held in state.streams.items()
         },
         "digests": {
-            section: (
-                state.digests.compute_position(state, section),
-                state.digests.compute_sums(state, section),
-            )
+            section: (state.digests.compute_position(state, section), state.digests.compute_sums(state, section))
             for section in {Section(stream.domain, stream.lane) for stream in state.streams}
         },
         "evidence": state.evidence,
@@ -186,10 +176,7 @@ def contents(state: FederationState) -> dict[str, object]:
         "knows": state.validity.discovered,
         "ranges": state.timestamp_caps.ranges,
         "unadmitted": state.timestamp_caps.uncapped,
-        "due": {
-            i: (d.key, d.dots, d.siblings, d.unavailable)
-            for i, d in state.conflicts.unrecorded.items()
-        },
+        "due": {i: (d.key, d.dots, d.siblings, d.unavailable) for i, d in state.conflicts.unrecorded.items()},
         "recorded": state.conflicts.recorded,
         "open": state.conflicts.open_keys,
         "confirmed": (state.confirmations.confirmed_sequences, state.confirmations.unconfirmed),

@@ -75,10 +75,7 @@ class ForkedProcess:
 
 
 def start_process(
-    directory: Path,
-    name: str,
-    command: Sequence[str],
-    environment: Mapping[str, str] | None = None,
+    directory: Path, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> RunningProcess:
     """Does the same as `tools.lab.processes.start_process`."""
     if not _is_ours(command):
@@ -89,9 +86,7 @@ def start_process(
     return RunningProcess(name, command, log_path, cast("Any", process), output)
 
 
-def run(
-    command: Sequence[str | Path], env: Mapping[str, str] | None = None
-) -> subprocess.CompletedProcess[str]:
+def run(command: Sequence[str | Path], env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
     """Runs one of our programs to its end, as `subprocess.run` does; with what it printed."""
     with tempfile.NamedTemporaryFile("r") as out, tempfile.NamedTemporaryFile("r") as errors:
         words = [str(word) for word in command]
@@ -111,9 +106,7 @@ def _without_safe_path(command: Sequence[str]) -> Sequence[str]:
     return [command[0], *command[2:]] if list(command[1:2]) == ["-P"] else command
 
 
-def _fork(
-    command: Sequence[str], environment: Mapping[str, str], out: Path, errors: Path
-) -> ForkedProcess:
+def _fork(command: Sequence[str], environment: Mapping[str, str], out: Path, errors: Path) -> ForkedProcess:
     command = _without_safe_path(command)
     arguments = (command[2], command[3:], dict(environment), out, errors, CONSTANTS)
     process = _context.Process(target=_become, args=arguments, daemon=True)

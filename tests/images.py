@@ -10,11 +10,7 @@ from typing import Any
 from souverix.formats import oci
 
 OCI_TYPES = (oci.MANIFEST, oci.CONFIG_TYPES[0], "application/vnd.oci.image.layer.v1.tar+gzip")
-DOCKER_TYPES = (
-    oci.MANIFEST_TYPES[1],
-    oci.CONFIG_TYPES[1],
-    "application/vnd.docker.image.rootfs.diff.tar.gzip",
-)
+DOCKER_TYPES = (oci.MANIFEST_TYPES[1], oci.CONFIG_TYPES[1], "application/vnd.docker.image.rootfs.diff.tar.gzip")
 
 Descriptor = dict[str, Any]
 
@@ -29,11 +25,7 @@ class Blobs(dict[str, bytes]):
         return {"mediaType": media_type, "digest": oci.compute_digest(data), "size": len(data)}
 
     def manifest(
-        self,
-        architecture: str,
-        *layers: bytes,
-        command: Sequence[str] = (),
-        types: Sequence[str] = OCI_TYPES,
+        self, architecture: str, *layers: bytes, command: Sequence[str] = (), types: Sequence[str] = OCI_TYPES
     ) -> Descriptor:
         """Adds an image for one platform."""
         manifest_type, config_type, layer_type = types

@@ -41,9 +41,7 @@ def trunk_crd(group: str, *fields: str) -> Object:
         "names": {"kind": "Trunk", "plural": "trunks"},
         "versions": [version],
     }
-    return resource(
-        "CustomResourceDefinition", f"trunks.{group}", "apiextensions.k8s.io/v1", spec=spec
-    )
+    return resource("CustomResourceDefinition", f"trunks.{group}", "apiextensions.k8s.io/v1", spec=spec)
 
 
 def trunk(group: str, **spec: object) -> Object:

@@ -27,9 +27,7 @@ class OwnedConnection(sqlite3.Connection):
         self._test = os.environ.get("PYTEST_CURRENT_TEST")
         super().__init__(*arguments, **options)
         calls = traceback.walk_stack(None)
-        self._opened_by = traceback.StackSummary.extract(
-            calls, limit=NAMED_CALLS, lookup_lines=False
-        )
+        self._opened_by = traceback.StackSummary.extract(calls, limit=NAMED_CALLS, lookup_lines=False)
 
     def close(self) -> None:
         super().close()
@@ -38,11 +36,7 @@ class OwnedConnection(sqlite3.Connection):
     def __del__(self) -> None:
         if self._opened_by is not None:
             calls = ", ".join(f"{call.filename}:{call.lineno}" for call in self._opened_by)
-            warnings.warn(
-                f"unclosed database of {self._test}, opened by {calls}",
-                ResourceWarning,
-                stacklevel=1,
-            )
+            warnings.warn(f"unclosed database of {self._test}, opened by {calls}", ResourceWarning, stacklevel=1)
 
 
 def delete_large_files(directory: Path) -> None:

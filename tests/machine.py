@@ -176,11 +176,7 @@ class Machine:
                     *("unshare", "--mount", "--pid", "--ipc", "--uts", "--cgroup"),
                     *("--fork", "--kill-child", "sh", "-c", BOOT, "boot", *self._packages),
                 ],
-                env={
-                    **os.environ,
-                    **self._environment,
-                    "NETWORK": f"/proc/self/fd/{network}" if network else "",
-                },
+                env={**os.environ, **self._environment, "NETWORK": f"/proc/self/fd/{network}" if network else ""},
                 pass_fds=[network] if network else [],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -207,12 +203,8 @@ class Machine:
 
     def _is_up(self) -> bool:
         assert self._process.poll() is None, self._log.read_text()
-        started = [
-            Path(f"/proc/{pid}/comm").read_text() for pid in list_children(self._process.pid)
-        ]
-        return started == ["systemd\n"] and (
-            self.call("systemctl", "is-active", "basic.target").returncode == 0
-        )
+        started = [Path(f"/proc/{pid}/comm").read_text() for pid in list_children(self._process.pid)]
+        return started == ["systemd\n"] and (self.call("systemctl", "is-active", "basic.target").returncode == 0)
 
     @property
     def enter(self) -> tuple[str, ...]:

@@ -12,15 +12,7 @@ import contextlib
 import contextvars
 import itertools
 import weakref
-from collections.abc import (
-    AsyncIterable,
-    AsyncIterator,
-    Callable,
-    Coroutine,
-    Generator,
-    Iterable,
-    Sequence,
-)
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -67,9 +59,7 @@ class Machine:
 
 
 #: The machine on which the current task runs. None: the test itself, which reaches every machine.
-current_machine: contextvars.ContextVar[Machine | None] = contextvars.ContextVar(
-    "machine", default=None
-)
+current_machine: contextvars.ContextVar[Machine | None] = contextvars.ContextVar("machine", default=None)
 
 
 class Status(NamedTuple):
@@ -231,8 +221,7 @@ class MemoryServer(grpc.aio.Server):
         variables = contextvars.Context()
         variables.run(current_machine.set, self.machine)
         context.task = asyncio.get_running_loop().create_task(
-            self._serve(CallDetails(method, context.invocation_metadata()), context),
-            context=variables,
+            self._serve(CallDetails(method, context.invocation_metadata()), context), context=variables
         )
         self._calls[context.task] = context
         context.task.add_done_callback(self._calls.pop)
@@ -289,9 +278,7 @@ def _route(address: str, caller: Machine | None) -> str:
     return address if caller is None else caller.routes.get(address, address)
 
 
-def _listener_at(
-    address: str, caller: Machine | None
-) -> tuple[MemoryServer, ServerCredentials | None]:
+def _listener_at(address: str, caller: Machine | None) -> tuple[MemoryServer, ServerCredentials | None]:
     """Returns the server behind an address, and its credentials. Raises `ConnectionError`."""
     address = _route(address, caller)
     while isinstance(server := _servers.get(address), MemoryLink):
@@ -320,9 +307,7 @@ async def _answer(handler: Any, context: Context) -> None:
             yield parse(data)
 
     given = requests() if handler.request_streaming else await anext(requests())
-    handle = (
-        handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
-    )
+    handle = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     answer = handle(given, context)
     if isinstance(answer, AsyncIterable):
         async for response in answer:
@@ -339,10 +324,7 @@ class MemoryChannel:
     """
 
     def __init__(
-        self,
-        address: str,
-        options: Sequence[tuple[str, Any]] = (),
-        credentials: Credentials | None = None,
+        self, address: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials | None = None
     ) -> None:
         self._address = address.removeprefix("dns:///")
         self._credentials = credentials
@@ -447,18 +429,14 @@ class MemoryChannel:
 class Call:
     """The client's side of one call."""
 
-    def __init__(
-        self, context: Context, serialize: Callable[[Any], bytes], parse: Callable[[bytes], Any]
-    ) -> None:
+    def __init__(self, context: Context, serialize: Callable[[Any], bytes], parse: Callable[[bytes], Any]) -> None:
         self._context = context
         self._serialize = serialize
         self._parse = parse
         self._cancelled = False
         self._sending: asyncio.Task[None] | None = None
 
-    def begin(
-        self, requests: Iterable[Any] | AsyncIterable[Any] | None, timeout_s: float | None
-    ) -> None:
+    def begin(self, requests: Iterable[Any] | AsyncIterable[Any] | None, timeout_s: float | None) -> None:
         """Sends the requests, and starts the deadline."""
         context = self._context
         if timeout_s is not None:
@@ -534,9 +512,7 @@ class Call:
             raise asyncio.CancelledError
         code, details, trailing = await asyncio.shield(self._context.ended)
         if code is not Code.OK:
-            raise grpc.aio.AioRpcError(
-                code, await self.initial_metadata(), grpc.aio.Metadata(*trailing), details
-            )
+            raise grpc.aio.AioRpcError(code, await self.initial_metadata(), grpc.aio.Metadata(*trailing), details)
 
     async def _send(self, requests: AsyncIterable[Any]) -> None:
         async for request in requests:
@@ -553,10 +529,7 @@ class BlockingChannel:
     """
 
     def __init__(
-        self,
-        address: str,
-        options: Sequence[tuple[str, Any]] = (),
-        credentials: Credentials | None = None,
+        self, address: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials | None = None
     ) -> None:
         self._channel = MemoryChannel(address, options, credentials)
         self._runner = asyncio.Runner()
@@ -597,9 +570,7 @@ class BlockingChannel:
 class BlockingCall:
     """Iterates over the responses of a call."""
 
-    def __init__(
-        self, run: Callable[..., Any], method: Callable[..., Call], request: Any, **options: Any
-    ) -> None:
+    def __init__(self, run: Callable[..., Any], method: Callable[..., Call], request: Any, **options: Any) -> None:
         async def begin() -> tuple[Call, asyncio.AbstractEventLoop]:
             return method(request, **options), asyncio.get_running_loop()
 

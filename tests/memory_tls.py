@@ -42,9 +42,7 @@ class Credentials:
         return x509.load_pem_x509_certificates(pem) if pem else []
 
 
-def server_configuration(
-    pairs: Sequence[tuple[bytes, bytes]], root_certificates: bytes | None = None
-) -> Credentials:
+def server_configuration(pairs: Sequence[tuple[bytes, bytes]], root_certificates: bytes | None = None) -> Credentials:
     """Replaces `grpc.ssl_server_certificate_configuration`."""
     ((private_key, certificate_chain),) = pairs
     return Credentials(root_certificates, private_key, certificate_chain)
@@ -64,9 +62,7 @@ class ServerCredentials:
         return self.served
 
 
-def handshake(
-    client: Credentials | None, listener: ServerCredentials | None, server_name: str
-) -> AuthContext:
+def handshake(client: Credentials | None, listener: ServerCredentials | None, server_name: str) -> AuthContext:
     """Returns what the server learns about the client. None stands for a side that uses plaintext.
 
     Raises `ConnectionError` with the cause that the client sees.
@@ -99,9 +95,7 @@ def _validity_problem(credentials: Credentials) -> str | None:
 
 
 @lru_cache(maxsize=256)
-def _verify_with_openssl(
-    client: Credentials, server: Credentials, server_name: str, is_mutual: bool
-) -> None:
+def _verify_with_openssl(client: Credentials, server: Credentials, server_name: str, is_mutual: bool) -> None:
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server_context = _ssl_context(server, is_server=True)
     server_context.verify_mode = ssl.CERT_REQUIRED if is_mutual else ssl.CERT_NONE

@@ -62,9 +62,7 @@ class RunningProcess:
         """Returns its output so far: standard output and standard error."""
         return self.log_path.read_text(errors="replace")
 
-    def wait_until(
-        self, condition: Callable[[], bool], what: str, *, within_s: float = READY_WITHIN_S
-    ) -> None:
+    def wait_until(self, condition: Callable[[], bool], what: str, *, within_s: float = READY_WITHIN_S) -> None:
         """Waits until the condition holds. Fails at the deadline, or if the process ends."""
 
         def holds() -> bool:
@@ -131,12 +129,7 @@ class ProcessStarter:
         self._started: list[RunningProcess] = []
 
     def __call__(
-        self,
-        name: str,
-        command: Sequence[str | Path],
-        *,
-        env: Mapping[str, str] | None = None,
-        cwd: Path | None = None,
+        self, name: str, command: Sequence[str | Path], *, env: Mapping[str, str] | None = None, cwd: Path | None = None
     ) -> RunningProcess:
         """Starts `command` with its output in `<name>.log`. A restart gets a new log file.
 

@@ -28,9 +28,7 @@ _ACCEPT = {"Accept": ", ".join(oci.INDEX_TYPES + oci.MANIFEST_TYPES)}
 def run(*command: str | Path, home: Path) -> str:
     """Runs cosign or syft without network and without the user's settings. Returns its output."""
     quiet = {"COSIGN_PASSWORD": "", "SYFT_CHECK_FOR_APP_UPDATE": "false", "HOME": str(home)}
-    done = subprocess.run(
-        command, env=os.environ | quiet, cwd=home, capture_output=True, text=True, check=False
-    )
+    done = subprocess.run(command, env=os.environ | quiet, cwd=home, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command}: {done.stderr}"
     return done.stdout
 
@@ -38,9 +36,7 @@ def run(*command: str | Path, home: Path) -> str:
 class Registry:
     """The registry of the CNCF's Distribution 2.8. `storage` may be that of another one; `settings` are added."""
 
-    def __init__(
-        self, program: Path, start: ProcessStarter, storage: Path, **settings: Mapping[str, Any]
-    ) -> None:
+    def __init__(self, program: Path, start: ProcessStarter, storage: Path, **settings: Mapping[str, Any]) -> None:
         port = free_port()
         self.address = f"127.0.0.1:{port}"
         self.storage = storage
@@ -137,18 +133,13 @@ class SignedImage(NamedTuple):
     sboms: dict[str, Path]
 
 
-def sign_images(
-    registry: Registry, cosign: Cosign, syft: Path, directory: Path
-) -> dict[int, SignedImage]:
+def sign_images(registry: Registry, cosign: Cosign, syft: Path, directory: Path) -> dict[int, SignedImage]:
     """Makes two versions of an image, which share a layer: 2.0 with cosign 2 and CycloneDX, 3.0 with 3 and SPDX."""
     formats = {2: ("cyclonedx-json", "cyclonedx"), 3: ("spdx-json", "spdxjson")}
     images = {}
     for major, (form, kind) in formats.items():
         blobs, version = Blobs(), layer({"version": b"%d.0" % major})
-        manifests = {
-            each: blobs.manifest(each, layer(_system_files(each)), version)
-            for each in ARCHITECTURES
-        }
+        manifests = {each: blobs.manifest(each, layer(_system_files(each)), version) for each in ARCHITECTURES}
         digest, name = blobs.index(*manifests.values()), f"signed/gateway:{major}.0"
         reference = registry.push(blobs, digest, name)
         cosign.sign(reference, major)
@@ -172,7 +163,4 @@ def _system_files(architecture: str) -> dict[str, bytes]:
         f"Maintainer: Nobody <nobody@example.org>\nVersion: 1.0-1\nDescription: A sample\n\n"
         for number in range(PACKAGES)
     )
-    return {
-        "etc/os-release": b'ID=debian\nVERSION_ID="12"\n',
-        "var/lib/dpkg/status": status.encode(),
-    }
+    return {"etc/os-release": b'ID=debian\nVERSION_ID="12"\n', "var/lib/dpkg/status": status.encode()}

@@ -36,17 +36,10 @@ class Signer:
         return pinned(self.name, self.public_pem, *components, signs_pins=signs_pins)
 
     def statement(
-        self,
-        digest: str,
-        version: str,
-        counter: int,
-        component: str = "app",
-        rollback_from: int = 0,
+        self, digest: str, version: str, counter: int, component: str = "app", rollback_from: int = 0
     ) -> bytes:
         """Returns a statement about a release."""
-        stated = ReleaseStatement(
-            component=component, version=version, counter=counter, rollback_from=rollback_from
-        )
+        stated = ReleaseStatement(component=component, version=version, counter=counter, rollback_from=rollback_from)
         return sign_release(stated, digest, self.key)
 
     def raw_signature(self, digest: str) -> bytes:

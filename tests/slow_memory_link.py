@@ -55,9 +55,7 @@ class SlowMemoryLink(MemoryLink):
 
     async def _carry(self, method: str, near: Context) -> None:
         done_s = max(self._arrival_s(wire, TLS_BYTES) for wire in (self._up, self._down))
-        await asyncio.sleep(
-            done_s - time.monotonic() + (CONNECT_ROUND_TRIPS - 0.5) * self.round_trip_s
-        )
+        await asyncio.sleep(done_s - time.monotonic() + (CONNECT_ROUND_TRIPS - 0.5) * self.round_trip_s)
         far = Context(near.invocation_metadata(), None, near.auth_context())
         super().begin(method, far)
         upward = asyncio.create_task(self._forward(self._up, near.requests, far.requests))

@@ -9,12 +9,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import (
-    BestAvailableEncryption,
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-)
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
 
 #: OpenSSL prints the accented letter as an escape sequence.
 CA_NAME = "Autorité SHAKEN"
@@ -75,9 +70,7 @@ def _start_certificate(
     name: str, serial: int, key: ec.EllipticCurvePrivateKey, days: tuple[int, int], *, is_ca: bool
 ) -> x509.CertificateBuilder:
     start, end = map(_in_days, days)
-    builder = x509.CertificateBuilder(
-        _name(CA_NAME), _name(name), key.public_key(), serial, start, end
-    )
+    builder = x509.CertificateBuilder(_name(CA_NAME), _name(name), key.public_key(), serial, start, end)
     return builder.add_extension(x509.BasicConstraints(is_ca, None), critical=True)
 
 

@@ -27,9 +27,7 @@ def last_logged_report(data_dir: Path, node: str) -> int:
 
     Asserts that the log has every report up to that one exactly once, and in order within each lane.
     """
-    rows = _query(
-        data_dir / "log.sqlite", "SELECT log_offset, stored FROM commits ORDER BY log_offset"
-    )
+    rows = _query(data_dir / "log.sqlite", "SELECT log_offset, stored FROM commits ORDER BY log_offset")
     chain = ChainVerifier(0)
     lanes: dict[int, list[int]] = {}
     for row in rows:

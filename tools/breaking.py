@@ -24,9 +24,7 @@ VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
 
 #: StateView that decide whether other events count, and for how much. If one controller does not know them, its state
 #: differs from that of the others.
-DECIDING = (
-    GRANTING_ASPECTS | CLOSING_ASPECTS | ACCUMULATING_ASPECTS | {"genesis", "existence"}
-) - VOIDING_NOTHING
+DECIDING = (GRANTING_ASPECTS | CLOSING_ASPECTS | ACCUMULATING_ASPECTS | {"genesis", "existence"}) - VOIDING_NOTHING
 
 #: Those of them that this release reads, but does not write yet. After it is released, they can be written.
 ONLY_READ: frozenset[str] = frozenset()
@@ -46,9 +44,7 @@ def main() -> int:
         return 0
     commit, *parents = _git("log", "-1", "--format=%h %p", "--", BASELINE).decode().split()
     if not parents and _git("rev-parse", "--is-shallow-repository").strip() == b"true":
-        print(
-            "buf breaking: this clone is shallow, so its oldest commit stands in for the baseline"
-        )
+        print("buf breaking: this clone is shallow, so its oldest commit stands in for the baseline")
     archive = _git("archive", "--format=tar", commit, "proto", "buf.yaml")
     with tempfile.TemporaryDirectory() as baseline:
         subprocess.run(["tar", "-x", "-C", baseline], input=archive, check=True)

@@ -19,10 +19,7 @@ DOWNLOAD_TIMEOUT_S = 120
 
 #: Package with its version -> path in the package -> name here.
 FILES = {
-    "htmx.org@4.0.1": {
-        "dist/htmx.min.js": "htmx.min.js",
-        "LICENSE": "htmx.LICENSE",
-    },
+    "htmx.org@4.0.1": {"dist/htmx.min.js": "htmx.min.js", "LICENSE": "htmx.LICENSE"},
     "@fontsource-variable/atkinson-hyperlegible-next@5.3.0": {
         "files/atkinson-hyperlegible-next-latin-wght-normal.woff2": "atkinson.woff2",
         "LICENSE": "atkinson.LICENSE",
@@ -40,10 +37,7 @@ def main() -> None:
         fetch(FILES, VENDOR)
     except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
         cause = f"the download failed: {error}" if shutil.which("npm") else "npm is not installed"
-        print(
-            f"warning: the console will use a system font and simpler page updates, because {cause}",
-            file=sys.stderr,
-        )
+        print(f"warning: the console will use a system font and simpler page updates, because {cause}", file=sys.stderr)
 
 
 def fetch(packages: dict[str, dict[str, str]], directory: Path) -> None:

@@ -54,9 +54,7 @@ def install_uv(environment: Mapping[str, str]) -> None:
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
         print(requirement, file=file, flush=True)
         if subprocess.call([*installer, "install", "--quiet", "-r", file.name], env=environment):
-            sys.exit(
-                "error: uv could not be installed; check the package index in `pip config list`"
-            )
+            sys.exit("error: uv could not be installed; check the package index in `pip config list`")
 
 
 def main() -> int:

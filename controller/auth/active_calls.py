@@ -54,9 +54,7 @@ class ActiveCalls(Generic[P]):
         self.version = 0
 
     @contextlib.asynccontextmanager
-    async def track(
-        self, identity: P, not_after: datetime, expiry_error: ClientRejected
-    ) -> AsyncIterator[None]:
+    async def track(self, identity: P, not_after: datetime, expiry_error: ClientRejected) -> AsyncIterator[None]:
         """Tracks an RPC for the duration of the block, and aborts it if the caller's credentials become invalid.
 
         Raises:

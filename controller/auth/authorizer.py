@@ -40,9 +40,7 @@ MAX_ID_LENGTH = 63
 
 #: Methods that `doctor` may call on a controller's replicas with the controller's own certificate. This exposes nothing
 #: new, because anyone with that key can already read the event log.
-SELF_DIAGNOSIS_METHODS = frozenset(
-    f"/souverix.v1.ControllerService/{name}" for name in ("GetStatus", "ListPeers")
-)
+SELF_DIAGNOSIS_METHODS = frozenset(f"/souverix.v1.ControllerService/{name}" for name in ("GetStatus", "ListPeers"))
 
 #: A predicate that returns whether the caller may read a domain's data.
 DomainVisibility = Callable[[str], bool]
@@ -57,12 +55,7 @@ class Authorizer:
     """Enforces RBAC for one controller. `admins` are the principals that the configuration makes fleet-admins."""
 
     def __init__(
-        self,
-        state: FederationState,
-        own_domain: str,
-        admins: Iterable[str] = (),
-        *,
-        enforced: bool = False,
+        self, state: FederationState, own_domain: str, admins: Iterable[str] = (), *, enforced: bool = False
     ) -> None:
         self._state = state
         self._own_domain = own_domain
@@ -91,17 +84,13 @@ class Authorizer:
         rule = METHODS.get(method)
         if rule is None:
             message = (
-                f"{method.lstrip('/')} is denied for all callers because the API schema defines no access "
-                "rule for it"
+                f"{method.lstrip('/')} is denied for all callers because the API schema defines no access rule for it"
             )
             raise _access_denied(method, caller.principal, message)
         if caller.principal.partition(":")[0] in rule.machines:
             return
         own_identity = (f"controller:{self._state.controller}", self._own_domain)
-        if (
-            method in SELF_DIAGNOSIS_METHODS
-            and (caller.principal, caller.issued_by) == own_identity
-        ):
+        if method in SELF_DIAGNOSIS_METHODS and (caller.principal, caller.issued_by) == own_identity:
             return
         if rule.machines and rule.role is Role.ANYBODY:
             if caller.issued_by:
@@ -111,9 +100,7 @@ class Authorizer:
             return
         principal = self.resolve_principal(caller)
         forwarding_domain = forwarded_from(self._state, caller.via)
-        domains = affected_domains(
-            rule.scope, request, self._state, self._own_domain, forwarding_domain
-        )
+        domains = affected_domains(rule.scope, request, self._state, self._own_domain, forwarding_domain)
         if not domains and rule.scope is ScopeRule.LISTED:
             self._limit_to_visible(method, request, principal, rule.role)
             return
@@ -178,9 +165,7 @@ class Authorizer:
         rule = METHODS.get(method)
         if not self.enforced or rule is None or rule.scope is ScopeRule.NAME_AND_DOMAIN:
             return
-        if denial := self.find_denial(
-            method, rule.role, self.resolve_principal(caller), {domain}, ()
-        ):
+        if denial := self.find_denial(method, rule.role, self.resolve_principal(caller), {domain}, ()):
             raise denial
 
     def require(self, role: Role, action: str, caller: Caller, domain: str) -> None:
@@ -200,9 +185,7 @@ class Authorizer:
         if not self.enforced:
             return path[0]
         grants, principal = self.grants(), self.resolve_principal(caller)
-        return next(
-            (ancestor for ancestor in path if grants.has_role(principal, role, ancestor)), domain
-        )
+        return next((ancestor for ancestor in path if grants.has_role(principal, role, ancestor)), domain)
 
     def find_denial(
         self,
@@ -227,9 +210,7 @@ class Authorizer:
         """
         if role is Role.ANYBODY:
             return None
-        denied_domains = [
-            domain for domain in sorted(domains) if not self._has_role(principal, role, domain)
-        ]
+        denied_domains = [domain for domain in sorted(domains) if not self._has_role(principal, role, domain)]
         if not denied_domains and (domains or self.grants().subtrees_with_role(principal, role)):
             return None
         revealable_domains = (
@@ -239,9 +220,7 @@ class Authorizer:
             and (domain in requested_domains or self._has_role(principal, Role.VIEWER, domain))
         )
         domain = next(revealable_domains, "")
-        explanation = self._explain_missing_role(
-            role, principal, domain, is_anywhere=not denied_domains
-        )
+        explanation = self._explain_missing_role(role, principal, domain, is_anywhere=not denied_domains)
         message = f"{action.lstrip('/')} {explanation}"
         denial = _access_denied(action, principal.principal, message, role, domain)
         if not is_member(principal.principal):
@@ -250,14 +229,11 @@ class Authorizer:
             denial.hidden_domain = denied_domains[0]
         return denial
 
-    def _explain_missing_role(
-        self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool
-    ) -> str:
+    def _explain_missing_role(self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool) -> str:
         """Describes the missing role and how to obtain it. `domain` is empty if no domain is to be revealed."""
         if not is_member(principal.principal):
             return (
-                f"requires the {role.label} role, but {principal.principal} is not a user and cannot be "
-                "granted roles"
+                f"requires the {role.label} role, but {principal.principal} is not a user and cannot be granted roles"
             )
         scope_text = (
             f"in domain {domain}"
@@ -281,9 +257,7 @@ class Authorizer:
             # Saying whether any other domain is within the limit would reveal whether it exists.
             if limit not in ("", own_path[0]) and domain not in own_path and not is_anywhere:
                 requirement += f"; {confinement}"
-        is_known_to_exist = domain in own_path or (
-            domain and self._has_role(principal, Role.VIEWER, domain)
-        )
+        is_known_to_exist = domain in own_path or (domain and self._has_role(principal, Role.VIEWER, domain))
         # A caller that has a role in another domain has probably mistyped the name.
         if not (is_anywhere or is_known_to_exist) and self.grants().for_principal(principal):
             return (
@@ -314,14 +288,10 @@ class Authorizer:
         if self._grants is None:
             root = find_root_domain(self._state, self._own_domain)
             admin_grants = [(admin, Grant(Role.FLEET_ADMIN, root, "")) for admin in self._admins]
-            self._grants = Grants(
-                [*admin_grants, *read_bindings(self._state)], self._state.authority, root
-            )
+            self._grants = Grants([*admin_grants, *read_bindings(self._state)], self._state.authority, root)
         return self._grants
 
-    def _limit_to_visible(
-        self, method: str, request: Any, principal: Principal, role: Role
-    ) -> None:
+    def _limit_to_visible(self, method: str, request: Any, principal: Principal, role: Role) -> None:
         """Restricts a list request for all domains to the domains that the caller may read."""
         if denial := self.find_denial(method, role, principal, (), ()):
             raise denial
@@ -331,9 +301,7 @@ class Authorizer:
             return
         if node_domain := find_listed_node_domain(request, self._state):
             is_within = self._state.authority.is_within
-            visible_roots = [
-                domain for domain in visible_roots if is_within(node_domain, domain)
-            ] or visible_roots
+            visible_roots = [domain for domain in visible_roots if is_within(node_domain, domain)] or visible_roots
         if len(visible_roots) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
             message = (
                 f"{principal.principal} is not allowed to list across all domains; specify one of "
@@ -343,12 +311,7 @@ class Authorizer:
         request.domain, request.include_subtree = visible_roots[0], True
 
     def _format_roles(self, principal: Principal) -> str:
-        grants = sorted(
-            {
-                f"{grant.role.label} in {grant.domain}"
-                for grant in self.grants().for_principal(principal)
-            }
-        )
+        grants = sorted({f"{grant.role.label} in {grant.domain}" for grant in self.grants().for_principal(principal)})
         return _join_truncated(grants) or "no role"
 
 

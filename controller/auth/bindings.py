@@ -53,9 +53,7 @@ def read_bindings(state_view: StateView) -> Iterator[tuple[str, Grant]]:
 class Grants:
     """A snapshot of the grants of all principals."""
 
-    def __init__(
-        self, members: Iterable[tuple[str, Grant]], authority: AuthorityTable, root: str
-    ) -> None:
+    def __init__(self, members: Iterable[tuple[str, Grant]], authority: AuthorityTable, root: str) -> None:
         self._authority = authority
         self._root = root
         self._by_member: dict[str, list[Grant]] = {}
@@ -82,15 +80,11 @@ class Grants:
 
     def subtrees_with_role(self, principal: Principal, role: Role) -> list[str]:
         """Returns the sorted roots of the subtrees in which the principal has `role` or a role that includes it."""
-        domains = {
-            grant.domain for grant in self.for_principal(principal) if grant.role.includes(role)
-        }
+        domains = {grant.domain for grant in self.for_principal(principal) if grant.role.includes(role)}
         return sorted(
             domain
             for domain in domains
-            if not any(
-                other != domain and self._authority.is_within(domain, other) for other in domains
-            )
+            if not any(other != domain and self._authority.is_within(domain, other) for other in domains)
         )
 
     def has_role(self, principal: Principal, role: Role, domain: str) -> bool:

@@ -47,9 +47,7 @@ def check_bound_key(state: FederationState, client: ClientIdentity) -> None:
         )
 
 
-def check_tpm_client(
-    state: FederationState, revocations: Revocations, client: ClientIdentity
-) -> None:
+def check_tpm_client(state: FederationState, revocations: Revocations, client: ClientIdentity) -> None:
     """Checks a client against its node's TPM binding and the revocations for that TPM.
 
     Renewal keeps the key, and a TPM can re-enroll, so whoever has the TPM may own certificates that no revocation

@@ -63,9 +63,7 @@ class Caller(NamedTuple):
                 f"{self.unproven_at}, and send the request to that controller with --restore-proof PROOF",
             )
 
-    def audit_record(
-        self, action: str, request: Any = None, **fields: Any
-    ) -> audit_pb2.AuditRecord:
+    def audit_record(self, action: str, request: Any = None, **fields: Any) -> audit_pb2.AuditRecord:
         """Builds the audit record for an allowed action by this caller. `fields` sets additional record fields."""
         record = audit_pb2.AuditRecord(
             principal=self.principal,
@@ -83,9 +81,7 @@ class Caller(NamedTuple):
         reason = _reason_reader(request.__class__)(request)
         if reason or self.justification:
             justifications = dict.fromkeys(filter(None, (self.justification, reason)))
-            record.justification = "; ".join(
-                truncate_value(text, MAX_JUSTIFICATION_CHARS) for text in justifications
-            )
+            record.justification = "; ".join(truncate_value(text, MAX_JUSTIFICATION_CHARS) for text in justifications)
         return record
 
 

@@ -29,21 +29,9 @@ from controller.auth.key_proofs import extract_proof, has_valid_key_proof
 from controller.config.moves import PastMove
 from controller.fleet.revocation.targets import CertificateRef, iter_certificate_refs
 from controller.fleet.state_view import StateView
-from controller.fleet.trust import (
-    WithdrawnCa,
-    has_rotated,
-    read_domain_trust,
-    read_root_trust,
-    resolve_issuer_chain,
-)
+from controller.fleet.trust import WithdrawnCa, has_rotated, read_domain_trust, read_root_trust, resolve_issuer_chain
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import (
-    CERTIFICATE_AUTHORITY,
-    RETIREMENT,
-    REVOCATION,
-    STREAM_SEALED,
-    TPM_BINDING,
-)
+from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, STREAM_SEALED, TPM_BINDING
 from federation.state.applied import AppliedCommit
 from federation.state.lockout import lockout_message
 from federation.state.retirement import retirement_message
@@ -163,15 +151,12 @@ class CertificateAuthenticator:
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_ACCEPTED",
-                "this listener accepts only certificates; send tokens to the controller's "
-                "listen.user_address",
+                "this listener accepts only certificates; send tokens to the controller's listen.user_address",
             )
         peer_certificates = context.auth_context().get(_LEAF)
         if not peer_certificates:
             raise ClientRejected(
-                grpc.StatusCode.UNAUTHENTICATED,
-                "CERTIFICATE_MISSING",
-                "this listener requires a client certificate",
+                grpc.StatusCode.UNAUTHENTICATED, "CERTIFICATE_MISSING", "this listener requires a client certificate"
             )
         try:
             client = self._verify_cached(peer_certificates[0])
@@ -252,11 +237,7 @@ class CertificateAuthenticator:
             )
         if client.identity.kind is Kind.CONTROLLER:
             trust = read_domain_trust(self._state, client.domain)
-            if (
-                trust
-                and client.issuer_key in trust.withdrawn
-                and not has_valid_key_proof(self._state, client)
-            ):
+            if trust and client.issuer_key in trust.withdrawn and not has_valid_key_proof(self._state, client):
                 raise ClientRejected(
                     grpc.StatusCode.UNAUTHENTICATED,
                     Reason.WITHDRAWN.value,
@@ -270,20 +251,14 @@ class CertificateAuthenticator:
 
     def _check_domain(self, domain: str) -> None:
         if message := retirement_message(self._state, domain):
-            raise ClientRejected(
-                grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message
-            )
+            raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message)
         if message := lockout_message(self._state, self._own_domain, domain):
             raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, Reason.REVOKED.value, message)
 
     def _reject_downstream_user(self, identity: Identity) -> None:
         """Rejects a descendant's user, whose writes here would outlive the revocation of that descendant."""
         domain, own_domain = identity.domain, self._own_domain
-        if (
-            identity.kind is Kind.USER
-            and domain != own_domain
-            and self._state.authority.is_within(domain, own_domain)
-        ):
+        if identity.kind is Kind.USER and domain != own_domain and self._state.authority.is_within(domain, own_domain):
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "CERTIFICATE_FROM_DOWNSTREAM",
@@ -292,10 +267,7 @@ class CertificateAuthenticator:
             )
 
     def authenticate_der(
-        self,
-        der: bytes,
-        recovery_period: timedelta = timedelta(0),
-        withdrawn_ca: x509.Certificate | None = None,
+        self, der: bytes, recovery_period: timedelta = timedelta(0), withdrawn_ca: x509.Certificate | None = None
     ) -> ClientIdentity:
         """Verifies a certificate that was sent in a request body instead of the TLS handshake.
 
@@ -314,9 +286,7 @@ class CertificateAuthenticator:
         try:
             certificate = parse_der(der)
             now = self.now()
-            verify_time = min(
-                max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc
-            )
+            verify_time = min(max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc)
             verify_time = verify_time if abs(verify_time - now) <= recovery_period else now
             issuer = withdrawn_ca or self.former_domains.find_issuer(certificate)
             client = self._build_identity(certificate, to_pem([certificate]), verify_time, issuer)
@@ -348,9 +318,7 @@ class CertificateAuthenticator:
             # Every renewal adds an entry, so even a small zone would eventually fill the cache.
             now = self.now()
             self._identity_cache = {
-                leaf: cached
-                for leaf, cached in self._identity_cache.items()
-                if now <= cached.not_after
+                leaf: cached for leaf, cached in self._identity_cache.items() if now <= cached.not_after
             }
             self._purge_size = 2 * len(self._identity_cache)
         if len(self._identity_cache) >= MAX_CACHED:
@@ -400,9 +368,7 @@ class CertificateAuthenticator:
                 read_domain_trust(self._state, domain),
                 self.former_domains.withdrawn_cas(domain),
             )
-            for withdrawn_ca in former_domain_cas + (
-                list(trust.withdrawn.values()) if trust is not None else []
-            ):
+            for withdrawn_ca in former_domain_cas + (list(trust.withdrawn.values()) if trust is not None else []):
                 if find_issuer(certificate, [withdrawn_ca.certificate]):
                     return withdrawn_ca
         return None
@@ -440,10 +406,7 @@ class CertificateAuthenticator:
         )
 
     def _find_issuer(
-        self,
-        certificate: x509.Certificate,
-        verify_time: datetime,
-        issuer_override: x509.Certificate | None,
+        self, certificate: x509.Certificate, verify_time: datetime, issuer_override: x509.Certificate | None
     ) -> x509.Certificate | None:
         """Returns the trusted CA that issued a certificate. Raises `CertificateRejected`.
 
@@ -451,9 +414,7 @@ class CertificateAuthenticator:
         `_check` then requires proof of its signing key.
         """
         identity = certificate_identity(certificate)
-        trusted_cas = (
-            self.trusted_cas(identity.domain) if issuer_override is None else [issuer_override]
-        )
+        trusted_cas = self.trusted_cas(identity.domain) if issuer_override is None else [issuer_override]
         record = self._state.authority.records.get(identity.domain)
         is_child = identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain
         if is_child:
@@ -535,9 +496,7 @@ class CertificateAuthenticator:
             self._recheck_subtrees(domains)
         if applied_commit.select_keys(REVOCATION, RETIREMENT, STREAM_SEALED):
             self._recheck_calls()
-        elif nodes := {
-            key.subject.partition("/")[2] for key in applied_commit.select_keys(TPM_BINDING)
-        }:
+        elif nodes := {key.subject.partition("/")[2] for key in applied_commit.select_keys(TPM_BINDING)}:
             self._calls.recheck(only=lambda client: client.identity.name in nodes)
 
     def _recheck_subtrees(self, roots: set[str]) -> None:
@@ -549,13 +508,9 @@ class CertificateAuthenticator:
             return path is None or not roots.isdisjoint(path)
 
         self._identity_cache = {
-            leaf: client
-            for leaf, client in self._identity_cache.items()
-            if not is_affected(client.domain)
+            leaf: client for leaf, client in self._identity_cache.items() if not is_affected(client.domain)
         }
-        self._ca_chains = {
-            issuer: chain for issuer, chain in self._ca_chains.items() if not is_affected(issuer[0])
-        }
+        self._ca_chains = {issuer: chain for issuer, chain in self._ca_chains.items() if not is_affected(issuer[0])}
         self._recheck_calls(only=lambda client: is_affected(client.domain))
 
     def _recheck_calls(self, only: Callable[[ClientIdentity], bool] = lambda _: True) -> None:
@@ -573,13 +528,9 @@ def build_trust_bundle(state_view: StateView, credentials: Credentials) -> Trust
     own_key = compute_certificate_key_hash(credentials.ca_chain[0])
     # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
     # chain is outdated until then and must not be distributed.
-    if not (trust and trust.is_rotating) or own_key in map(
-        compute_certificate_key_hash, trust.certificates[:1]
-    ):
+    if not (trust and trust.is_rotating) or own_key in map(compute_certificate_key_hash, trust.certificates[:1]):
         bundle.authorities.extend(
-            to_der(certificate)
-            for certificate in credentials.certificates[1:]
-            if certificate not in credentials.roots
+            to_der(certificate) for certificate in credentials.certificates[1:] if certificate not in credentials.roots
         )
     if (root_trust := read_root_trust(state_view, domain)) is not None:
         bundle.roots.extend(root_trust.fact.roots)

@@ -13,11 +13,7 @@ from controller.fleet.trust import DomainTrust, WithdrawnCa, read_domain_trust
 from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import (
-    certificate_identity,
-    compute_certificate_key_hash,
-    find_issuer,
-)
+from souverix.trust.certificates import certificate_identity, compute_certificate_key_hash, find_issuer
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.moves import MAX_NOTICES
 
@@ -35,9 +31,7 @@ class FormerDomains:
         #: The notices that redirect machines to their new domain, oldest first.
         self.notices = [MoveNotice.FromString(bytes.fromhex(move.notice)) for move in tls_moves]
         self._trust = {
-            move.source: DomainTrust.parse(
-                CertificateAuthority.FromString(bytes.fromhex(move.trust))
-            )
+            move.source: DomainTrust.parse(CertificateAuthority.FromString(bytes.fromhex(move.trust)))
             for move in tls_moves
         }
 
@@ -46,21 +40,12 @@ class FormerDomains:
 
         Raises `CertificateRejected`.
         """
-        identity, current_trust = (
-            certificate_identity(certificate),
-            read_domain_trust(self._state, self._own_domain),
-        )
+        identity, current_trust = (certificate_identity(certificate), read_domain_trust(self._state, self._own_domain))
         former_trust = self._trust.get(identity.domain)
-        if (
-            former_trust is None
-            or current_trust is None
-            or identity.kind not in (Kind.NODE, Kind.RELAY)
-        ):
+        if former_trust is None or current_trust is None or identity.kind not in (Kind.NODE, Kind.RELAY):
             return None
         active_keys = {
-            compute_certificate_key_hash(ca)
-            for ca in current_trust.certificates
-            if not current_trust.is_withdrawn(ca)
+            compute_certificate_key_hash(ca) for ca in current_trust.certificates if not current_trust.is_withdrawn(ca)
         }
         return find_issuer(
             certificate,
@@ -88,17 +73,13 @@ class FormerDomains:
 
     def withdrawn_keys(self) -> dict[bytes, WithdrawnCa]:
         """Returns the withdrawn CAs of the current and former domains, by key hash."""
-        trusts = filter(
-            None, (*self._trust.values(), read_domain_trust(self._state, self._own_domain))
-        )
+        trusts = filter(None, (*self._trust.values(), read_domain_trust(self._state, self._own_domain)))
         return {key: ca for trust in trusts for key, ca in trust.withdrawn.items()}
 
     def all_identities(self, identity: Identity) -> set[str]:
         """Returns a machine's identities in the current and former domains."""
         former_domains = self._trust if identity.domain == self._own_domain else ()
-        return {
-            str(replace(identity, domain=domain)) for domain in (identity.domain, *former_domains)
-        }
+        return {str(replace(identity, domain=domain)) for domain in (identity.domain, *former_domains)}
 
     def map_to_current_domain(self, client: ClientIdentity) -> ClientIdentity:
         """Maps a client of a former domain to the current domain, which inherited the former domain's revocations."""

@@ -26,10 +26,7 @@ API_MODULES: Final = tuple(
 )
 
 #: Standard gRPC services that require no role, because they reveal nothing about the federation.
-OPEN_SERVICES: Final = (
-    "/grpc.health.v1.Health/",
-    "/grpc.reflection.v1alpha.ServerReflection/",
-)
+OPEN_SERVICES: Final = ("/grpc.health.v1.Health/", "/grpc.reflection.v1alpha.ServerReflection/")
 
 #: The only method that accepts callers from an unknown CA. The request carries its own proof, and a successful call
 #: gives the caller no access.
@@ -64,10 +61,7 @@ def _full_method_name(method: MethodDescriptor) -> str:
 
 def _read_access_rule(method: MethodDescriptor) -> AccessRule | None:
     options: Any = method.GetOptions().Extensions
-    callers = {
-        enum_name(options_pb2.Caller.DESCRIPTOR, caller).lower()
-        for caller in options[options_pb2.callers]
-    }
+    callers = {enum_name(options_pb2.Caller.DESCRIPTOR, caller).lower() for caller in options[options_pb2.callers]}
     if callers == {"any"}:
         return AccessRule(Role.ANYBODY, ScopeRule.ANYWHERE)
     role = Role(options[options_pb2.role])
@@ -104,9 +98,7 @@ def _read_inputs(method: MethodDescriptor) -> options_pb2.ReadInputs:
 
 
 #: The `reads` option by full method name. It is empty for writes.
-READ_INPUTS: Final = {
-    _full_method_name(method): _read_inputs(method) for method in _METHODS_BY_REQUEST_TYPE.values()
-}
+READ_INPUTS: Final = {_full_method_name(method): _read_inputs(method) for method in _METHODS_BY_REQUEST_TYPE.values()}
 
 
 def method_for_request(request: Message) -> str:

@@ -126,9 +126,7 @@ class OidcAuthenticator:
             if len(self._user_cache) >= MAX_CACHED:
                 self._user_cache.clear()
             self._user_cache[digest] = user
-        return TokenIdentity(
-            user.principal, user.groups, user.issuer, user.not_after, self._domain, token
-        )
+        return TokenIdentity(user.principal, user.groups, user.issuer, user.not_after, self._domain, token)
 
     def _verify(self, token: str) -> TokenUser:
         try:
@@ -144,9 +142,7 @@ class OidcAuthenticator:
                         "fetched the OIDC provider's current keys",
                         retry_after_ms=FETCH_RETRY_MS,
                     ) from error
-            raise ClientRejected(
-                grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
-            ) from error
+            raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)) from error
 
     def _log_skipped_keys(self) -> None:
         for reason in self._keys.current.skipped:

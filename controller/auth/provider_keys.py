@@ -97,14 +97,7 @@ class FetchedKeys:
             if not self._is_stored:
                 await asyncio.to_thread(write_durably, self.path, data, private=True)
                 self._is_stored = True
-        except (
-            _FetchFailed,
-            FilesUnusable,
-            httpx.HTTPError,
-            httpx.InvalidURL,
-            OSError,
-            ValueError,
-        ) as error:
+        except (_FetchFailed, FilesUnusable, httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
             problem = str(error)[:MAX_ERROR_CHARS] or "the OIDC provider did not respond"
             if problem != self.problem:
                 _log.error("failed to fetch the OIDC signing keys", extra={"error": problem})
@@ -125,9 +118,7 @@ class FetchedKeys:
                 f"issuer {quote_truncated(issuer, 200)} in the discovery document does not match access.oidc.issuer"
             )
         if not is_private_url(keys_url):
-            raise _FetchFailed(
-                f"the provider's jwks_uri {quote_truncated(keys_url, 200)} does not use TLS"
-            )
+            raise _FetchFailed(f"the provider's jwks_uri {quote_truncated(keys_url, 200)} does not use TLS")
         return await _get(keys_url, self._tls)
 
 

@@ -51,9 +51,5 @@ def format_revocation(entry: RevocationEntry, *, renewed: bool) -> str:
     description = "was renewed from a certificate that was revoked" if renewed else "was revoked"
     if entry.issued_before_s is not None:
         cutoff = datetime.fromtimestamp(entry.issued_before_s, UTC)
-        description = (
-            f"was revoked (with all certificates first issued before {cutoff:%Y-%m-%dT%H:%M:%SZ})"
-        )
-    return (
-        f"{description} at {revoke_time:%Y-%m-%dT%H:%M:%SZ} by {entry.revoked_by}: {entry.reason}"
-    )
+        description = f"was revoked (with all certificates first issued before {cutoff:%Y-%m-%dT%H:%M:%SZ})"
+    return f"{description} at {revoke_time:%Y-%m-%dT%H:%M:%SZ} by {entry.revoked_by}: {entry.reason}"

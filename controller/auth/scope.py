@@ -71,11 +71,7 @@ def infer_scope_rule(method: MethodDescriptor, scope: int) -> ScopeRule:
         return ScopeRule.OWN
     fields = method.input_type.fields_by_name
     first_field = method.input_type.fields_by_number.get(1)
-    if (
-        method.name.startswith("Update")
-        and first_field is not None
-        and first_field.message_type is not None
-    ):
+    if method.name.startswith("Update") and first_field is not None and first_field.message_type is not None:
         return ScopeRule.UPDATED
     if method.name.startswith(_LIST_METHOD_PREFIXES) and "domain" in fields:
         return ScopeRule.LISTED
@@ -101,9 +97,7 @@ def affected_domains(
         case ScopeRule.NAME:
             return _get_resource_domains(request.name, state, own_domain, within_domain)
         case ScopeRule.UPDATED:
-            return _get_resource_domains(
-                updated_resource(request).name, state, own_domain, within_domain
-            )
+            return _get_resource_domains(updated_resource(request).name, state, own_domain, within_domain)
         case ScopeRule.NODE:
             return _get_resource_domains(_get_node_name(request.node), state, own_domain)
         case ScopeRule.NAME_AND_DOMAIN:
@@ -134,16 +128,12 @@ def explicit_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str
         case ScopeRule.DOMAIN | ScopeRule.LISTED | ScopeRule.NAME_AND_DOMAIN:
             return {request.domain or own_domain}
         case ScopeRule.NAME | ScopeRule.UPDATED:
-            kind, _, rest = (
-                request if scope is ScopeRule.NAME else updated_resource(request)
-            ).name.partition("/")
+            kind, _, rest = (request if scope is ScopeRule.NAME else updated_resource(request)).name.partition("/")
             return {rest.partition("/")[0]} if kind in _DOMAIN_FIRST_COLLECTIONS else set()
         case ScopeRule.PARENT if "spec" in request.DESCRIPTOR.fields_by_name:
             return {request.spec.parent or own_domain}
         case ScopeRule.ITEMS:
-            create_requests = (
-                item for item in request.items if "domain" in item.DESCRIPTOR.fields_by_name
-            )
+            create_requests = (item for item in request.items if "domain" in item.DESCRIPTOR.fields_by_name)
             return {item.domain or own_domain for item in create_requests}
         case ScopeRule.TARGETS:
             return {request.targets.domain}
@@ -161,9 +151,7 @@ def find_root_domain(state: FederationState, own_domain: str) -> str:
     return path[0] if path else own_domain
 
 
-def _get_resource_domains(
-    name: str, state: FederationState, own_domain: str, within_domain: str = ""
-) -> set[str]:
+def _get_resource_domains(name: str, state: FederationState, own_domain: str, within_domain: str = "") -> set[str]:
     """Returns the domains that contain a resource. Node names are resolved in the subtree `within_domain`, if given."""
     kind, _, rest = name.partition("/")
     if kind in _DOMAIN_FIRST_COLLECTIONS:
@@ -189,15 +177,11 @@ def _parent_domain(request: Any, state: FederationState, own_domain: str) -> str
     return (record.parent or domain) if record is not None else UNKNOWN_DOMAIN
 
 
-def _batch_domains(
-    items: Any, state: FederationState, own_domain: str, within_domain: str
-) -> set[str]:
+def _batch_domains(items: Any, state: FederationState, own_domain: str, within_domain: str) -> set[str]:
     domains: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
-            domains |= _get_resource_domains(
-                updated_resource(item).name, state, own_domain, within_domain
-            )
+            domains |= _get_resource_domains(updated_resource(item).name, state, own_domain, within_domain)
         else:
             domains.add(item.domain or own_domain)
     return domains or {own_domain}

@@ -62,9 +62,7 @@ class UserAuthenticator:
         try:
             not_after = verify_certificate_token(token, certificate, self._domain, self._now())
         except (TokenRejected, CertificateRejected) as error:
-            raise ClientRejected(
-                grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
-            ) from error
+            raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)) from error
         client = self._certificates.authenticate_der(certificate)
         if client.identity.kind is not Kind.USER:
             raise ClientRejected(

@@ -39,9 +39,7 @@ def load_config(path: Path) -> ControllerConfig:
         table = read_toml(path)
         for section, override_type in _DOMAIN_SECTIONS.items():
             match table.get(section):
-                case {"domains": [*domains], **general} if all(
-                    isinstance(override, dict) for override in domains
-                ):
+                case {"domains": [*domains], **general} if all(isinstance(override, dict) for override in domains):
                     defaults = {
                         section_field.name: general[section_field.name]
                         for section_field in fields(override_type)
@@ -82,8 +80,7 @@ def find_config_problems(config: ControllerConfig) -> Iterator[str]:
     copy_destination = config.history.copies
     if (
         copy_destination
-        and Path(copy_destination.removeprefix("file://")).resolve()
-        == config.archive_directory.resolve()
+        and Path(copy_destination.removeprefix("file://")).resolve() == config.archive_directory.resolve()
     ):
         yield "history.copies must differ from the archive directory"
     scheme, is_url, _ = copy_destination.partition("://")
@@ -107,11 +104,7 @@ def find_config_problems(config: ControllerConfig) -> Iterator[str]:
 def listen_addresses(config: ControllerConfig) -> dict[str, str]:
     """Returns a replica's listen addresses, keyed by setting name."""
     addresses = {
-        **{
-            f"listen.{name}": address
-            for name, address in asdict(config.listen).items()
-            if "address" in name
-        },
+        **{f"listen.{name}": address for name, address in asdict(config.listen).items() if "address" in name},
         "log.member_address": config.log.member_address and member_bind_address(config),
         "telemetry.prometheus_address": config.telemetry.prometheus_address,
     }
@@ -142,8 +135,7 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
     trust, tls = config.trust, config.tls
     if (config.parent is None) != bool(trust.genesis):
         yield (
-            "exactly one of trust.genesis (on the root controller) and [parent] (on all other "
-            "controllers) must be set"
+            "exactly one of trust.genesis (on the root controller) and [parent] (on all other controllers) must be set"
         )
     if trust.certificate_authority and config.parent is not None:
         yield (
@@ -185,6 +177,4 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
         ),
     ):
         if address and config.tls is None and not is_loopback(parse_host(address)):
-            yield (
-                f"{name} {address!r} is not a loopback address, so TLS is required: add a [tls] section"
-            )
+            yield (f"{name} {address!r} is not a loopback address, so TLS is required: add a [tls] section")

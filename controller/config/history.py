@@ -61,9 +61,7 @@ class HistorySection(HistoryRetention):
     def resolve_retention(self, path: Sequence[str]) -> HistoryRetention:
         """Returns the effective retention for a domain, given its path from the root domain."""
         retention: HistoryRetention = self
-        for override in (
-            section for domain in path for section in self.domains if section.domain == domain
-        ):
+        for override in (section for domain in path for section in self.domains if section.domain == domain):
             retention = HistoryRetention(
                 override.reports_days or retention.reports_days,
                 override.state_days or retention.state_days,

@@ -22,18 +22,13 @@ class ConfigMismatch(NamedTuple):
     next_step: str
 
 
-def find_config_mismatches(
-    config: ControllerConfig, state: FederationState
-) -> list[ConfigMismatch]:
+def find_config_mismatches(config: ControllerConfig, state: FederationState) -> list[ConfigMismatch]:
     """Returns the settings whose configured values differ from the event log."""
     domain = config.controller.domain
     record = state.authority.records.get(domain)
     if config.sync is None or record is None or not record.parent:
         return []
-    file_value, log_value = (
-        _format_section(config.sync),
-        _format_strategy(record.sync),
-    )
+    file_value, log_value = (_format_section(config.sync), _format_strategy(record.sync))
     if file_value == log_value:
         return []
     advice = (
@@ -47,9 +42,7 @@ def find_config_mismatches(
 
 def _format_strategy(sync: authority_pb2.SyncStrategy) -> str:
     mode = enum_field_name(sync, "mode").lower() or "continuous"
-    return _format_section(
-        SyncSection(mode, sync.frequency.ToMilliseconds() / 1000, sync.batch_size)
-    )
+    return _format_section(SyncSection(mode, sync.frequency.ToMilliseconds() / 1000, sync.batch_size))
 
 
 def _format_section(sync: SyncSection) -> str:

@@ -49,9 +49,7 @@ def decode_moves(data: bytes, path: Path) -> list[PastMove]:
     try:
         return [PastMove(**entry) for entry in json.loads(data)]
     except (ValueError, TypeError) as error:
-        raise ConfigError(
-            f"{path} is corrupt; restore it from a backup or copy it from another replica"
-        ) from error
+        raise ConfigError(f"{path} is corrupt; restore it from a backup or copy it from another replica") from error
 
 
 def encode_moves(moves: Sequence[PastMove]) -> bytes:
@@ -59,9 +57,7 @@ def encode_moves(moves: Sequence[PastMove]) -> bytes:
     return json.dumps([asdict(move) for move in moves], indent=1).encode()
 
 
-def apply_moves(
-    config: ControllerConfig, moves: Sequence[PastMove] | None = None
-) -> ControllerConfig:
+def apply_moves(config: ControllerConfig, moves: Sequence[PastMove] | None = None) -> ControllerConfig:
     """Returns `config` with all outstanding moves applied. Raises `ConfigError`.
 
     `moves` defaults to the moves recorded in the data directory.

@@ -11,9 +11,7 @@ from federation.events.identifiers import is_valid_id
 from souverix.settings.addresses import Address, is_safe_url
 from souverix.settings.declaration import Rule, at_least, one_of
 
-Id = Annotated[
-    str, Rule("an ID of at most 63 lower-case letters, digits and '-'", is_valid_id, is_public=True)
-]
+Id = Annotated[str, Rule("an ID of at most 63 lower-case letters, digits and '-'", is_valid_id, is_public=True)]
 KindName = Annotated[str, one_of(*KIND_NAMES.values())]
 
 #: Attention item severities, keyed by their names in the configuration file.
@@ -28,11 +26,7 @@ class WebhookSection:
     name: Id
     #: URL to which alerts are posted.
     url: Annotated[
-        str,
-        Rule(
-            "a URL such as https://alerts.example.org/hook (http:// is allowed only for loopback)",
-            is_safe_url,
-        ),
+        str, Rule("a URL such as https://alerts.example.org/hook (http:// is allowed only for loopback)", is_safe_url)
     ]
     #: File containing the signing secret, as `whsec_` followed by base64. To rotate the secret, list the old and new
     #: secrets on separate lines. The file is read for every alert.

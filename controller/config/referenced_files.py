@@ -75,10 +75,7 @@ def list_referenced_files(config: ControllerConfig) -> Iterator[ReferencedFile]:
             (f"webhooks.{webhook.name}.secret_file", webhook.secret_file, True),
             (f"webhooks.{webhook.name}.ca", webhook.ca, False),
         ]
-    entries += [
-        (f"advisories.sources.{source.name}.ca", source.ca, False)
-        for source in config.advisories.sources
-    ]
+    entries += [(f"advisories.sources.{source.name}.ca", source.ca, False) for source in config.advisories.sources]
     if config.audit_receiver is not None:
         entries += [
             ("audit_receiver.ca", config.audit_receiver.ca, False),

@@ -12,24 +12,12 @@ from pathlib import Path
 from typing import Annotated
 
 from controller.config.history import HistorySection
-from controller.config.receivers import (
-    SEVERITIES,
-    AuditReceiverSection,
-    Id,
-    KindName,
-    WebhookSection,
-)
+from controller.config.receivers import SEVERITIES, AuditReceiverSection, Id, KindName, WebhookSection
 from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
 from souverix.payloads.link_limits import LinkLimits
-from souverix.settings.addresses import (
-    Address,
-    Host,
-    LoopbackAddress,
-    advertised_address,
-    is_safe_url,
-)
+from souverix.settings.addresses import Address, Host, LoopbackAddress, advertised_address, is_safe_url
 from souverix.settings.declaration import Rule, above_zero, at_least, one_of
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.trust.ca import MAX_LEAF_LIFETIME
@@ -39,9 +27,7 @@ from souverix.trust.renewal import MAX_RECOVERY
 from souverix.trust.tokens import TokenRules
 
 _is_hex_key = re.compile("[0-9a-fA-F]{64}").fullmatch
-PublicKey = Annotated[
-    str, Rule("an Ed25519 public key as 64 hexadecimal digits", _is_hex_key, is_public=True)
-]
+PublicKey = Annotated[str, Rule("an Ed25519 public key as 64 hexadecimal digits", _is_hex_key, is_public=True)]
 _PRINCIPAL = Rule("a principal such as user:alice or oidc:alice@corp", is_member, is_public=True)
 NonEmptyString = Annotated[str, Rule("a non-empty string", bool)]
 
@@ -214,9 +200,7 @@ class CaSection:
     machine_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
     #: Lifetime of the certificates that the controller issues to itself, in hours. A longer-lived certificate is
     #: renewed on the same schedule.
-    controller_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = (
-        168.0
-    )
+    controller_lifetime_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 168.0
     #: Number of days after expiry during which a certificate can still be renewed through the enrollment listener.
     #: Anyone who obtains an old disk can do the same, so set this no higher than the longest expected outage.
     recovery_days: Annotated[float, above_zero(MAX_RECOVERY.days)] = 90.0
@@ -331,11 +315,7 @@ class AdvisorySourceSection:
     name: Id
     #: URL of a zip or tar.xz archive of OSV records.
     url: Annotated[
-        str,
-        Rule(
-            "a URL such as https://osv.example.org/all.zip (http:// is allowed only for loopback)",
-            is_safe_url,
-        ),
+        str, Rule("a URL such as https://osv.example.org/all.zip (http:// is allowed only for loopback)", is_safe_url)
     ]
     #: Interval between downloads. Requests are conditional, so an unchanged file is not downloaded again.
     interval_hours: Annotated[float, at_least(0.01, 8784)] = 6.0

@@ -55,11 +55,7 @@ class StartupCheckResult:
     def tls(self, levels_up: int = 0) -> ClientTls | None:
         """Returns the TLS settings for connecting to this controller, or to its ancestor `levels_up` levels higher."""
         credentials = self.credentials
-        return (
-            ClientTls.from_credentials(credentials, credentials.controller_name(levels_up))
-            if credentials
-            else None
-        )
+        return ClientTls.from_credentials(credentials, credentials.controller_name(levels_up)) if credentials else None
 
 
 async def check_startup(config: ControllerConfig) -> StartupCheckResult:
@@ -79,21 +75,14 @@ async def check_startup(config: ControllerConfig) -> StartupCheckResult:
                 credentials = replica.credentials.current if replica.credentials else None
                 key = host.issuer.current_ca().key if host.issuer else None
                 pkcs11_key = key if isinstance(key, Pkcs11Key) else None
-                return StartupCheckResult(
-                    credentials, get_effective_sync_strategy(replica), findings, pkcs11_key
-                )
+                return StartupCheckResult(credentials, get_effective_sync_strategy(replica), findings, pkcs11_key)
         except ConfigError as error:
-            raise ConfigError(
-                str(error).replace(scratch_dir, str(config.controller.data_dir))
-            ) from error
+            raise ConfigError(str(error).replace(scratch_dir, str(config.controller.data_dir))) from error
 
 
 def _check_host(config: ControllerConfig) -> None:
     """Checks directories, listen addresses and exporters, which the temporary replica skips. Raises `ConfigError`."""
-    directories = {
-        "controller.data_dir": config.controller.data_dir,
-        "log.archive_dir": config.archive_directory,
-    }
+    directories = {"controller.data_dir": config.controller.data_dir, "log.archive_dir": config.archive_directory}
     if config.history.copies and "://" not in config.history.copies:
         directories["history.copies"] = Path(config.history.copies)
     for setting, directory in directories.items():
@@ -173,13 +162,9 @@ def _find_runtime_problems(config: ControllerConfig) -> Iterator[Finding]:
     """Yields warnings for missing files and an unwritable backup directory."""
     for file in list_referenced_files(config):
         if not file.is_optional and not os.path.exists(file.path):
-            yield _warning(
-                f"{file.setting}: {file.path} is missing", "restore the file or correct the setting"
-            )
+            yield _warning(f"{file.setting}: {file.path} is missing", "restore the file or correct the setting")
     if config.backup.directory and (problem := explain_unwritable(Path(config.backup.directory))):
-        yield _warning(
-            f"backup.directory: {problem}", "make the service user the owner of the directory"
-        )
+        yield _warning(f"backup.directory: {problem}", "make the service user the owner of the directory")
 
 
 def _warning(message: str, remedy: str = "") -> Finding:

@@ -25,15 +25,11 @@ from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 
 
-def _resolve_config_path(
-    context: click.Context, parameter: click.Parameter, path: Path | None
-) -> Path:
+def _resolve_config_path(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path:
     """Returns `path`, defaulting to the only controller configuration on this host. Raises `click.UsageError`."""
     if path is not None:
         return path
-    config_files = [
-        file for file in sorted(SETTINGS_DIRECTORY.glob("*.toml")) if _is_controller_config(file)
-    ]
+    config_files = [file for file in sorted(SETTINGS_DIRECTORY.glob("*.toml")) if _is_controller_config(file)]
     if len(config_files) != 1:
         names = ", ".join(file.name for file in config_files) or "no readable configuration"
         raise click.UsageError(
@@ -74,9 +70,7 @@ def check_command(path: Path) -> None:
         click.echo(f"souverix-controller: {error}", err=True)
         sys.exit(os.EX_CONFIG)
     for finding in findings:
-        click.echo(
-            f"{finding.outcome}: {finding.message}; {finding.fix}".removesuffix("; "), err=True
-        )
+        click.echo(f"{finding.outcome}: {finding.message}; {finding.fix}".removesuffix("; "), err=True)
     click.echo(f"{path}: {summary.message}")
 
 
@@ -108,9 +102,7 @@ def bundle_command(path: Path, out: Path | None, logs: list[str], timeout_s: flo
     service, redaction = find_service(path), Redaction()
     redaction.add_environment(service.environment)
     with contextlib.suppress(ConfigError):
-        redaction.add_files(
-            file.path for file in list_referenced_files(load_config(path)) if file.is_secret
-        )
+        redaction.add_files(file.path for file in list_referenced_files(load_config(path)) if file.is_secret)
     diagnosis = diagnose(path, service, timeout_s)
     responses = {"replica": diagnosis.status, "links": diagnosis.peers}
     try:
@@ -118,9 +110,7 @@ def bundle_command(path: Path, out: Path | None, logs: list[str], timeout_s: flo
             out,
             redaction,
             settings=read_redacted_settings(path, ControllerConfig, redaction),
-            status={
-                name: response and MessageToDict(response) for name, response in responses.items()
-            },
+            status={name: response and MessageToDict(response) for name, response in responses.items()},
             findings=diagnosis.findings,
             logs=[*filter(None, [service.unit]), *logs],
         )

@@ -70,9 +70,7 @@ def diagnose(path: Path, service: Service, timeout_s: float) -> ReplicaDiagnosis
         config, startup = load_as_service(path, service)
     except (ConfigError, LogError, OSError) as error:
         remedy = "correct the setting or file, and make sure that the service user can read it"
-        return ReplicaDiagnosis(
-            [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), remedy)]
-        )
+        return ReplicaDiagnosis([Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), remedy)])
     diagnosis = ReplicaDiagnosis([*startup.findings, *_test_log(config, timeout_s)])
     diagnosis.findings += _test_ca_key(config, startup, service)
     diagnosis.findings += _test_own_listener(config, startup.tls(), service, timeout_s)
@@ -92,14 +90,10 @@ def _test_log(config: ControllerConfig, timeout_s: float) -> Iterator[Finding]:
             remedy = "restore etcd's quorum, or correct log.endpoints and [log.access]"
             yield Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, "event log")
         else:
-            yield Finding(
-                CheckStep.SERVICE, CheckOutcome.OK, "etcd is reachable", subject="event log"
-            )
+            yield Finding(CheckStep.SERVICE, CheckOutcome.OK, "etcd is reachable", subject="event log")
 
 
-def _test_ca_key(
-    config: ControllerConfig, startup: StartupCheckResult, service: Service
-) -> Iterator[Finding]:
+def _test_ca_key(config: ControllerConfig, startup: StartupCheckResult, service: Service) -> Iterator[Finding]:
     """Creates a test signature if the CA key is in a PKCS#11 token."""
     finding = partial(Finding, CheckStep.SERVICE, subject="CA key")
     if (key := startup.pkcs11_key) is not None:
@@ -108,20 +102,16 @@ def _test_ca_key(
                 key.check()
         except KeyUnavailable as error:
             remedy = (
-                "connect the PKCS#11 token, or correct its PIN or ca.key; certificate issuance resumes "
-                "automatically"
+                "connect the PKCS#11 token, or correct its PIN or ca.key; certificate issuance resumes automatically"
             )
             yield finding(CheckOutcome.FAILED, str(error), remedy)
         else:
             yield finding(CheckOutcome.OK, f"test signature with {key.uri.name} succeeded")
     elif config.ca is not None and config.ca.key:
         remedy = (
-            "restart the leader with ca.key set; if the warning persists, run `souverixctl get "
-            "attention` for the cause"
+            "restart the leader with ca.key set; if the warning persists, run `souverixctl get attention` for the cause"
         )
-        yield finding(
-            CheckOutcome.WARNING, "ca.key is set, but the CA key is still stored in a file", remedy
-        )
+        yield finding(CheckOutcome.WARNING, "ca.key is set, but the CA key is still stored in a file", remedy)
 
 
 def _test_own_listener(
@@ -138,14 +128,8 @@ def _test_own_listener(
         check_role=_check_leadership,
     )
     findings = RouteProbe(destination, Route(address, address), timeout_s).run().findings
-    if (
-        last_finding := findings[-1]
-    ).step is CheckStep.ROUTE and last_finding.outcome is CheckOutcome.FAILED:
-        remedy = (
-            f"systemctl enable --now {unit}; journalctl --unit {unit}"
-            if unit
-            else "start the controller"
-        )
+    if (last_finding := findings[-1]).step is CheckStep.ROUTE and last_finding.outcome is CheckOutcome.FAILED:
+        remedy = f"systemctl enable --now {unit}; journalctl --unit {unit}" if unit else "start the controller"
         message = f"the replica is not running or is still replaying its event log ({last_finding.message})"
         findings = [Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy)]
     return [replace(finding, subject=f"{destination.name} {address}") for finding in findings]
@@ -155,24 +139,12 @@ def _check_leadership(response: Answer) -> Finding:
     if not response.HasField("standby"):
         return Finding(CheckStep.ROLE, CheckOutcome.OK, "the replica is the leader")
     if leader := response.standby.leader_address:
-        return Finding(
-            CheckStep.ROLE, CheckOutcome.OK, f"the replica is a standby; the leader is {leader}"
-        )
-    remedy = (
-        "retry in a few seconds; if this persists, check the replica's logs for errors connecting to the "
-        "event log"
-    )
-    return Finding(
-        CheckStep.ROLE,
-        CheckOutcome.FAILED,
-        "the replica is a standby, and no leader is known",
-        remedy,
-    )
+        return Finding(CheckStep.ROLE, CheckOutcome.OK, f"the replica is a standby; the leader is {leader}")
+    remedy = "retry in a few seconds; if this persists, check the replica's logs for errors connecting to the event log"
+    return Finding(CheckStep.ROLE, CheckOutcome.FAILED, "the replica is a standby, and no leader is known", remedy)
 
 
-def _fetch_replica_status(
-    diagnosis: ReplicaDiagnosis, address: str, tls: ClientTls | None, timeout_s: float
-) -> None:
+def _fetch_replica_status(diagnosis: ReplicaDiagnosis, address: str, tls: ClientTls | None, timeout_s: float) -> None:
     connect_attempt = Dialer(is_blocking=True, environment={}).open([address], tls, timeout_s)
     with contextlib.suppress(grpc.RpcError), run_blocking(connect_attempt).channel as channel:
         stub: Any = controller_pb2_grpc.ControllerServiceStub(channel)
@@ -181,11 +153,7 @@ def _fetch_replica_status(
 
 
 def _test_parent(
-    parent: ParentSection,
-    startup: StartupCheckResult,
-    diagnosis: ReplicaDiagnosis,
-    service: Service,
-    timeout_s: float,
+    parent: ParentSection, startup: StartupCheckResult, diagnosis: ReplicaDiagnosis, service: Service, timeout_s: float
 ) -> list[Finding]:
     """Checks the connection to the parent. An unreachable parent is not a failure in intermittent sync modes."""
     peers = diagnosis.peers.peers if diagnosis.peers else ()
@@ -208,18 +176,12 @@ def _test_parent(
         ),
         check_role=partial(check_link_role, fix=remedy),
     )
-    findings = [
-        *diagnose_destination(destination, service.environment, timeout_s),
-        _build_link_finding(link),
-    ]
+    findings = [*diagnose_destination(destination, service.environment, timeout_s), _build_link_finding(link)]
     failure = first_failure(findings)
     is_unreachable = failure is not None and (failure.is_network_check or failure is findings[-1])
     if is_unreachable and startup.strategy.mode in _INTERMITTENT_MODES:
         message = "this domain's sync mode does not require a permanent link"
-        return [
-            *as_warnings(findings[:-1]),
-            Finding(CheckStep.SERVICE, CheckOutcome.UNTESTED, message, subject="link"),
-        ]
+        return [*as_warnings(findings[:-1]), Finding(CheckStep.SERVICE, CheckOutcome.UNTESTED, message, subject="link")]
     return findings
 
 
@@ -230,9 +192,7 @@ def _build_link_finding(link: controller_pb2.Peer | None) -> Finding:
         return Finding(CheckStep.SERVICE, CheckOutcome.UNTESTED, message, subject="link")
     if link.state == controller_pb2.PEER_STATE_DISCONNECTED:
         message = f"not connected to {link.controller}: {link.last_error or 'no response yet'}"
-        remedy = (
-            "the controller retries automatically; restart it if you have changed its configuration"
-        )
+        remedy = "the controller retries automatically; restart it if you have changed its configuration"
         return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, "link")
     message = f"the link to {link.controller} is {enum_field_name(link, 'state')}"
     return Finding(CheckStep.SERVICE, CheckOutcome.OK, message, subject="link")

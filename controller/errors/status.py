@@ -77,35 +77,26 @@ def error_to_status(error: BaseException) -> status_pb2.Status:
     if isinstance(error, ForwardedStatus):
         return _decode_forwarded_status(error)
     if isinstance(error, ServiceError):
-        return _build_status(
-            error.code, error.reason, str(error), error.metadata, error.retry_after_ms
-        )
+        return _build_status(error.code, error.reason, str(error), error.metadata, error.retry_after_ms)
     if isinstance(error, core.FederationError):
         code = next(code for kind, code in _CORE_ERROR_CODES if isinstance(error, kind))
         return _build_status(code, error.reason, str(error), error.metadata)
     if isinstance(error, JournalClosed):
         message_with_advice = f"{error}; retry, or connect to another replica of this controller"
         hint = {"leader_address": error.leader_address} if error.leader_address else {}
-        return _build_status(
-            Code.UNAVAILABLE, "NOT_LEADER", message_with_advice, hint, DEFAULT_RETRY_MS
-        )
+        return _build_status(Code.UNAVAILABLE, "NOT_LEADER", message_with_advice, hint, DEFAULT_RETRY_MS)
     if isinstance(error, JournalOverloaded):
-        return _build_status(
-            Code.RESOURCE_EXHAUSTED, "OVERLOADED", str(error), {}, DEFAULT_RETRY_MS
-        )
+        return _build_status(Code.RESOURCE_EXHAUSTED, "OVERLOADED", str(error), {}, DEFAULT_RETRY_MS)
     if isinstance(error, WriteOutcomeUnknown):
         return _build_status(Code.UNAVAILABLE, OUTCOME_UNKNOWN, str(error), {}, DEFAULT_RETRY_MS)
     if isinstance(error, InvalidBundle):
-        return _build_status(
-            Code.INVALID_ARGUMENT, error.reason.value, f"bundle rejected: {error}", {}
-        )
+        return _build_status(Code.INVALID_ARGUMENT, error.reason.value, f"bundle rejected: {error}", {})
     if isinstance(error, PayloadError):
         retry_ms = DEFAULT_RETRY_MS if error.code is Code.UNAVAILABLE else None
         return _build_status(error.code, error.reason, str(error), {}, retry_ms)
     if isinstance(error, KeyUnavailable):
         message = (
-            f"cannot issue a certificate because the CA key is unavailable ({error}); nothing was "
-            "changed, retry later"
+            f"cannot issue a certificate because the CA key is unavailable ({error}); nothing was changed, retry later"
         )
         return _build_status(Code.UNAVAILABLE, "CA_KEY_UNAVAILABLE", message, {}, KEY_RETRY_MS)
     if isinstance(error, SlowWatcher):
@@ -129,17 +120,11 @@ async def abort(context: grpc.aio.ServicerContext[Any, Any], error: BaseExceptio
 
 
 def _build_status(
-    code: grpc.StatusCode,
-    reason: str,
-    message: str,
-    metadata: Mapping[str, str],
-    retry_after_ms: int | None = None,
+    code: grpc.StatusCode, reason: str, message: str, metadata: Mapping[str, str], retry_after_ms: int | None = None
 ) -> status_pb2.Status:
     message = message[:MAX_MESSAGE_CHARACTERS]
     metadata = {key: value[:MAX_METADATA_CHARACTERS] for key, value in metadata.items()}
-    details = [
-        _pack(error_details_pb2.ErrorInfo(reason=reason, domain=ERROR_DOMAIN, metadata=metadata))
-    ]
+    details = [_pack(error_details_pb2.ErrorInfo(reason=reason, domain=ERROR_DOMAIN, metadata=metadata))]
     if code is Code.INVALID_ARGUMENT and "field" in metadata:
         violation = error_details_pb2.BadRequest.FieldViolation(
             field=metadata["field"], description=message[:MAX_METADATA_CHARACTERS]

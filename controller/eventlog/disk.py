@@ -41,9 +41,7 @@ def get_disk_space(path: Path) -> DiskSpace:
     """Return the disk space that is available to unprivileged users at `path`. Raises OSError."""
     stats = os.statvfs(path)
     return DiskSpace(
-        stats.f_bavail * stats.f_frsize,
-        stats.f_blocks * stats.f_frsize,
-        bool(stats.f_flag & os.ST_RDONLY),
+        stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize, bool(stats.f_flag & os.ST_RDONLY)
     )
 
 
@@ -58,8 +56,7 @@ def disk_unwritable_reason(path: Path, min_free_bytes: int = MIN_FREE_DISK_BYTES
 def is_unwritable_error(error: Exception, directory: Path) -> bool:
     """Return whether opening a file failed because the disk is full, read-only, or over a quota or size limit."""
     has_unwritable_code = (
-        primary_code(error) in _UNWRITABLE_SQLITE_CODES
-        or getattr(error, "errno", None) in _UNWRITABLE_ERRNOS
+        primary_code(error) in _UNWRITABLE_SQLITE_CODES or getattr(error, "errno", None) in _UNWRITABLE_ERRNOS
     )
     return has_unwritable_code or bool(disk_unwritable_reason(directory))
 

@@ -115,14 +115,10 @@ class EmbeddedEtcd:
         try:
             tls_dir, member = self._directory / "tls", self._member
             self._tls = (
-                member.membership.issue_certificate(member.address, tls_dir)
-                if member
-                else create_certificates(tls_dir)
+                member.membership.issue_certificate(member.address, tls_dir) if member else create_certificates(tls_dir)
             )
         except OSError as error:
-            raise LogRequestRejected(
-                f"failed to create certificates for embedded etcd: {error}"
-            ) from error
+            raise LogRequestRejected(f"failed to create certificates for embedded etcd: {error}") from error
         self._environment = await asyncio.to_thread(
             _build_environment, executable, is_cluster_member=member is not None
         )
@@ -141,9 +137,7 @@ class EmbeddedEtcd:
             except BaseException:
                 await self.close()
                 raise
-        self._supervisor = spawn(
-            restart_on_failure(lambda: self._supervise(executable)), on_failure=None
-        )
+        self._supervisor = spawn(restart_on_failure(lambda: self._supervise(executable)), on_failure=None)
         if member is not None and member.membership.founding_token:
             # Clear the token, so that the member does not bootstrap a second cluster if its data is lost.
             replace(member.membership, founding_token="").write(self._directory)
@@ -180,9 +174,7 @@ class EmbeddedEtcd:
             if process is not None:
                 exit_code = await process.wait()
                 self._process = None
-                _log.warning(
-                    "embedded etcd exited with status %d: %s", exit_code, self._last_output()
-                )
+                _log.warning("embedded etcd exited with status %d: %s", exit_code, self._last_output())
             if time.monotonic() - started_s > STABLE_AFTER_S:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
@@ -250,9 +242,7 @@ class EmbeddedEtcd:
         exit_task = asyncio.create_task(process.wait())
         timeout_s = MEMBER_START_TIMEOUT_S if self._member else START_TIMEOUT_S
         try:
-            await asyncio.wait(
-                {health_task, exit_task}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
-            )
+            await asyncio.wait({health_task, exit_task}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if not health_task.done():
                 raise LogUnavailable(
                     f"embedded etcd {'exited' if exit_task.done() else 'did not start'}; last output: "

@@ -102,14 +102,10 @@ class ChainVerifier:
     def verify_next(self, offset: int, stored_bytes: bytes) -> CommitAt:
         """Verify and decode the next commit. Raises LogCorrupt if it is damaged or does not continue the chain."""
         if offset != self.next_offset:
-            raise damaged_log(
-                f"commit {self.next_offset} is missing: the next stored commit is {offset}"
-            )
+            raise damaged_log(f"commit {self.next_offset} is missing: the next stored commit is {offset}")
         value = verify_checksum(f"commit {offset}", stored_bytes)
         if self._hash is not None and value[:HASH_BYTES] != self._hash:
-            raise LogCorrupt(
-                f"hash chain mismatch at commit {offset}: the commit belongs to a different history"
-            )
+            raise LogCorrupt(f"hash chain mismatch at commit {offset}: the commit belongs to a different history")
         self.next_offset = offset + 1
         self._hash = hashlib.sha256(value).digest()
         return offset, value[HASH_BYTES:]

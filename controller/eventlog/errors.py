@@ -61,9 +61,7 @@ class Trimmed(LogError):
     """
 
     def __init__(self, start_offset: int) -> None:
-        super().__init__(
-            f"commits before offset {start_offset} have been moved from the store to the archive"
-        )
+        super().__init__(f"commits before offset {start_offset} have been moved from the store to the archive")
         self.start_offset = start_offset
 
 

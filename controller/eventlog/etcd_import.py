@@ -7,22 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from controller.eventlog.encoding import (
-    ChainVerifier,
-    add_checksum,
-    encode_commit,
-    encode_head,
-    encode_record,
-)
+from controller.eventlog.encoding import ChainVerifier, add_checksum, encode_commit, encode_head, encode_record
 from controller.eventlog.errors import LogCorrupt, LogRequestRejected
-from controller.eventlog.etcd.client import (
-    Etcd,
-    created_at,
-    delete_range,
-    prefix_end,
-    put,
-    value_is,
-)
+from controller.eventlog.etcd.client import Etcd, created_at, delete_range, prefix_end, put, value_is
 from controller.eventlog.etcd_layout import KeyLayout, as_log_errors
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, StoredLog, hash_after
 from souverix.etcdrpc import etcdrpc_pb2 as pb
@@ -39,11 +26,7 @@ class EtcdImporter:
         self._layout = layout
 
     async def copy(
-        self,
-        source: StoredLog,
-        records: Mapping[str, bytes],
-        token: int,
-        report_progress: Callable[[int], None],
+        self, source: StoredLog, records: Mapping[str, bytes], token: int, report_progress: Callable[[int], None]
     ) -> Head:
         """Copies a log into etcd, verifies the copy, and returns its head.
 
@@ -69,18 +52,14 @@ class EtcdImporter:
             put(layout.token_base, add_checksum("token base", b"%d" % token)),
         )
         for name, record in records.items():
-            await self._write(
-                claim, put(layout.records + name.encode(), encode_record(name, record))
-            )
+            await self._write(claim, put(layout.records + name.encode(), encode_record(name, record)))
         copied_head = start
         while commits := await source.read(copied_head.next_offset, MAX_COMMIT_BYTES):
             for batch in _split_batches(commits):
                 copied_head = await self._copy_batch(claim, copied_head, batch)
                 report_progress(len(batch))
         if copied_head != head:
-            raise LogCorrupt(
-                f"the copied log does not match the source log's hash at offset {head.next_offset}"
-            )
+            raise LogCorrupt(f"the copied log does not match the source log's hash at offset {head.next_offset}")
         await self._write(claim, put(layout.incoming, claim + encode_head(head)))
         return head
 
@@ -92,9 +71,7 @@ class EtcdImporter:
             writes.append(delete_range(layout.start, b""))
         is_verified_copy = value_is(layout.incoming, source_identity.encode() + encode_head(head))
         with as_log_errors():
-            return (
-                await self._etcd.txn([created_at(layout.head, 0), is_verified_copy], writes)
-            ).succeeded
+            return (await self._etcd.txn([created_at(layout.head, 0), is_verified_copy], writes)).succeeded
 
     async def _claim(self, claim: bytes, start: Head) -> None:
         """Reserves the key prefix for this import. The prefix must be empty or contain a partial copy of this log."""
@@ -119,9 +96,7 @@ class EtcdImporter:
                     "this log; nothing was changed. Choose a different log.prefix"
                 )
 
-    async def _copy_batch(
-        self, claim: bytes, previous_head: Head, batch: Sequence[CommitAt]
-    ) -> Head:
+    async def _copy_batch(self, claim: bytes, previous_head: Head, batch: Sequence[CommitAt]) -> Head:
         """Writes a batch of commits, reads it back for verification, and returns the resulting head."""
         layout, chain_hash, writes = self._layout, previous_head.hash, []
         for offset, commit in batch:
@@ -130,34 +105,22 @@ class EtcdImporter:
         await self._write(claim, *writes)
         first_offset, end_offset = previous_head.next_offset, previous_head.next_offset + len(batch)
         with as_log_errors():
-            stored_kvs = (
-                await self._etcd.range(
-                    layout.commit_key(first_offset), layout.commit_key(end_offset)
-                )
-            ).kvs
+            stored_kvs = (await self._etcd.range(layout.commit_key(first_offset), layout.commit_key(end_offset))).kvs
         verifier, head = ChainVerifier(first_offset), previous_head
         for kv in stored_kvs:
             head = head.after(verifier.verify_next(layout.parse_offset(kv.key), kv.value)[1])
         if head != Head(end_offset, chain_hash, previous_head.nonce):
-            raise LogCorrupt(
-                f"failed to verify the commits copied to etcd, starting at offset {first_offset}"
-            )
+            raise LogCorrupt(f"failed to verify the commits copied to etcd, starting at offset {first_offset}")
         return head
 
     async def _write(self, claim: bytes, *writes: pb.RequestOp) -> None:
         """Applies `writes` atomically. Raises `LogRequestRejected` if this import no longer owns the prefix."""
         layout = self._layout
         with as_log_errors():
-            reply = await self._etcd.txn(
-                [created_at(layout.head, 0), value_is(layout.incoming, claim)], writes
-            )
+            reply = await self._etcd.txn([created_at(layout.head, 0), value_is(layout.incoming, claim)], writes)
         if not reply.succeeded:
-            raise LogRequestRejected(
-                f"another process modified etcd prefix {layout.prefix} during the move"
-            )
+            raise LogRequestRejected(f"another process modified etcd prefix {layout.prefix} during the move")
 
 
 def _split_batches(commits: Sequence[CommitAt]) -> Iterator[Sequence[CommitAt]]:
-    return (
-        commits[start : start + BATCH_COMMITS] for start in range(0, len(commits), BATCH_COMMITS)
-    )
+    return (commits[start : start + BATCH_COMMITS] for start in range(0, len(commits), BATCH_COMMITS))

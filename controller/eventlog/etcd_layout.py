@@ -51,9 +51,7 @@ class KeyLayout:
         except ValueError:
             offset = -1
         if offset < 0 or b"%016x" % offset != digits or not key.startswith(self.commits_prefix):
-            raise LogCorrupt(
-                f"unexpected etcd key {key!r} in the log's commit range; delete the key"
-            )
+            raise LogCorrupt(f"unexpected etcd key {key!r} in the log's commit range; delete the key")
         return offset
 
 

@@ -9,13 +9,7 @@ from contextlib import aclosing, suppress
 
 from controller.eventlog.etcd.client import Etcd, created_at, get, put
 from controller.eventlog.etcd.connection import RetryBackoff
-from controller.eventlog.etcd.errors import (
-    Compacted,
-    EtcdError,
-    EtcdRequestRejected,
-    EtcdUnavailable,
-    OutcomeUnknown,
-)
+from controller.eventlog.etcd.errors import Compacted, EtcdError, EtcdRequestRejected, EtcdUnavailable, OutcomeUnknown
 from controller.eventlog.etcd.lease import Lease
 from controller.eventlog.port import Leadership
 from souverix.etcdrpc import etcdrpc_pb2 as pb
@@ -45,9 +39,7 @@ class EtcdLeadershipLease:
         await _revoke(self._lease)
 
 
-async def campaign(
-    etcd: Etcd, key: bytes, candidate_id: str, ttl_s: float, token_base: int = 0
-) -> EtcdLeadershipLease:
+async def campaign(etcd: Etcd, key: bytes, candidate_id: str, ttl_s: float, token_base: int = 0) -> EtcdLeadershipLease:
     """Wait until `candidate_id` acquires the leadership key, retrying through etcd outages.
 
     The fencing token is the create_revision of `key` plus `token_base`. Raises EtcdRequestRejected.
@@ -112,10 +104,7 @@ async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, timeout_s: f
     compacted revision silently misses a delete at that revision.
     """
     with suppress(Compacted, TimeoutError):
-        async with (
-            asyncio.timeout(timeout_s),
-            aclosing(etcd.watch(key, start_revision=revision + 1)) as watch,
-        ):
+        async with asyncio.timeout(timeout_s), aclosing(etcd.watch(key, start_revision=revision + 1)) as watch:
             async for changes in watch:
                 if any(event.type == pb.Event.DELETE for event in changes):
                     return

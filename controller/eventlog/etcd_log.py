@@ -36,15 +36,7 @@ from controller.eventlog.errors import (
     OutcomeUnknown,
 )
 from controller.eventlog.etcd.access import EtcdAccess
-from controller.eventlog.etcd.client import (
-    Etcd,
-    created_at,
-    delete_range,
-    get,
-    prefix_end,
-    put,
-    value_is,
-)
+from controller.eventlog.etcd.client import Etcd, created_at, delete_range, get, prefix_end, put, value_is
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
     QUOTA_EXCEEDED_HINT,
@@ -98,9 +90,7 @@ class EtcdLog:
     blocked for maintenance. Writes are rejected while its disk is nearly full, because etcd crashes on a full disk.
     """
 
-    def __init__(
-        self, access: EtcdAccess, prefix: str, *, own_directory: Path | None = None
-    ) -> None:
+    def __init__(self, access: EtcdAccess, prefix: str, *, own_directory: Path | None = None) -> None:
         with as_log_errors():
             self._etcd = Etcd(access)
         self._embedded_data_dir = own_directory
@@ -170,24 +160,17 @@ class EtcdLog:
         with as_log_errors():
             reply = await self._etcd.range(self._layout.head)
         if not reply.kvs:
-            raise LogReplaced(
-                f"the log's head key {self._layout.head.decode()} is missing from etcd"
-            )
+            raise LogReplaced(f"the log's head key {self._layout.head.decode()} is missing from etcd")
         return decode_head(reply.kvs[0].value)
 
     async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
-            raise CommitTooLarge(
-                f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})"
-            )
+            raise CommitTooLarge(f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})")
         new_head = expected.after(commit)
         key = self._layout.commit_key(expected.next_offset)
         encoded_commit = encode_commit(expected.next_offset, expected.hash, commit)
-        conditions = [
-            self._leadership_condition(leadership),
-            value_is(self._layout.head, encode_head(expected)),
-        ]
+        conditions = [self._leadership_condition(leadership), value_is(self._layout.head, encode_head(expected))]
         success_ops = [put(key, encoded_commit), put(self._layout.head, encode_head(new_head))]
         failure_ops = [get(key), get(self._layout.leadership), get(self._layout.head)]
         reply = await self._propose_until_resolved(conditions, success_ops, failure_ops)
@@ -197,10 +180,7 @@ class EtcdLog:
         return new_head
 
     async def _propose_until_resolved(
-        self,
-        compare: list[pb.Compare],
-        success_ops: list[pb.RequestOp],
-        failure_ops: list[pb.RequestOp],
+        self, compare: list[pb.Compare], success_ops: list[pb.RequestOp], failure_ops: list[pb.RequestOp]
     ) -> pb.TxnResponse:
         """Retry the same transaction until an attempt gets a response.
 
@@ -219,8 +199,7 @@ class EtcdLog:
             except SpaceExceeded as error:
                 if (
                     last_error is None
-                    and (is_committed := await self._is_committed(success_ops[0].request_put))
-                    is not None
+                    and (is_committed := await self._is_committed(success_ops[0].request_put)) is not None
                 ):
                     if is_committed:
                         return pb.TxnResponse(succeeded=True)
@@ -229,9 +208,7 @@ class EtcdLog:
             except EtcdError as error:
                 if last_error is None:
                     is_rejected = isinstance(error, EtcdRequestRejected)
-                    raise (LogRequestRejected if is_rejected else LogUnavailable)(
-                        str(error)
-                    ) from error
+                    raise (LogRequestRejected if is_rejected else LogUnavailable)(str(error)) from error
                 last_error = error
             delay_s = backoff.next_s()
             if time.monotonic() + delay_s >= deadline_s:
@@ -242,9 +219,7 @@ class EtcdLog:
 
     def _check_disk_space(self) -> None:
         directory = self._embedded_data_dir
-        if directory is not None and (
-            reason := disk_unwritable_reason(directory, EMBEDDED_MIN_FREE_BYTES)
-        ):
+        if directory is not None and (reason := disk_unwritable_reason(directory, EMBEDDED_MIN_FREE_BYTES)):
             raise LogUnavailable(f"{directory}: {reason}")
 
     async def _is_committed(self, request: pb.PutRequest) -> bool | None:
@@ -294,13 +269,9 @@ class EtcdLog:
             self._leadership_condition(leadership),
             created_at(key, 0) if is_first_trim else value_is(key, encode_head(expected_head)),
         ]
-        delete_commits = delete_range(
-            self._layout.commits_prefix, self._layout.commit_key(start.next_offset)
-        )
+        delete_commits = delete_range(self._layout.commits_prefix, self._layout.commit_key(start.next_offset))
         failure_ops = [get(key), get(self._layout.leadership)]
-        reply = await self._propose_until_resolved(
-            conditions, [put(key, encoded_head), delete_commits], failure_ops
-        )
+        reply = await self._propose_until_resolved(conditions, [put(key, encoded_head), delete_commits], failure_ops)
         if reply.succeeded:
             return
         kvs, leader_kvs = (response.response_range.kvs for response in reply.responses)
@@ -308,9 +279,7 @@ class EtcdLog:
             return
         self._check_leadership(leader_kvs, leadership)
         start_offset = decode_head(kvs[0].value).next_offset if kvs else 0
-        raise HeadMoved(
-            f"the log starts at offset {start_offset}, expected {expected_head.next_offset}"
-        )
+        raise HeadMoved(f"the log starts at offset {start_offset}, expected {expected_head.next_offset}")
 
     async def reclaim(self) -> ReclaimResult:
         """Implements StoredLog.reclaim. Does nothing on an external cluster, which its operator maintains.
@@ -365,8 +334,7 @@ class EtcdLog:
         self._check_disk_space()
         with as_log_errors():
             await self._etcd.put(
-                self._layout.archived_prefix + replica.encode(),
-                add_checksum("archived offset", b"%d" % offset),
+                self._layout.archived_prefix + replica.encode(), add_checksum("archived offset", b"%d" % offset)
             )
 
     async def archived_offsets(self) -> dict[str, int]:
@@ -374,10 +342,7 @@ class EtcdLog:
         prefix = self._layout.archived_prefix
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix))
-        return {
-            kv.key[len(prefix) :].decode(): int(verify_checksum("archived offset", kv.value))
-            for kv in reply.kvs
-        }
+        return {kv.key[len(prefix) :].decode(): int(verify_checksum("archived offset", kv.value)) for kv in reply.kvs}
 
     async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         """Implements Log.put_record."""
@@ -417,9 +382,7 @@ class EtcdLog:
     async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
         """Implements Log.campaign."""
         with as_log_errors():
-            return await campaign(
-                self._etcd, self._layout.leadership, candidate_id, ttl_s, self._token_base
-            )
+            return await campaign(self._etcd, self._layout.leadership, candidate_id, ttl_s, self._token_base)
 
     async def current_leader(self) -> str | None:
         """Implements Log.current_leader."""
@@ -442,11 +405,7 @@ class EtcdLog:
         return created_at(self._layout.leadership, (leadership.token - self._token_base) or -1)
 
     def _raise_unless_stored(
-        self,
-        reply: pb.TxnResponse,
-        leadership: Leadership,
-        expected_head: Head,
-        encoded_commit: bytes,
+        self, reply: pb.TxnResponse, leadership: Leadership, expected_head: Head, encoded_commit: bytes
     ) -> None:
         """Raise the error for a failed append transaction, unless an earlier attempt already stored the commit."""
         kvs, leader_kvs, head = (response.response_range.kvs for response in reply.responses)
@@ -458,9 +417,7 @@ class EtcdLog:
         actual_head = decode_head(head[0].value)
         if actual_head.nonce != expected_head.nonce:
             raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
-        raise HeadMoved(
-            f"the log ends at offset {actual_head.next_offset}, expected {expected_head.next_offset}"
-        )
+        raise HeadMoved(f"the log ends at offset {actual_head.next_offset}, expected {expected_head.next_offset}")
 
     def _check_leadership(self, leader_kvs: Sequence[pb.KeyValue], leadership: Leadership) -> None:
         if not leader_kvs or self._token_base + leader_kvs[0].create_revision != leadership.token:

@@ -16,13 +16,7 @@ from controller.eventlog.encoding import ChainVerifier, damaged_log, decode_head
 from controller.eventlog.errors import LogCorrupt, LogRequestRejected, Trimmed
 from controller.eventlog.etcd.client import Etcd, prefix_end
 from controller.eventlog.etcd.connection import RetryBackoff
-from controller.eventlog.etcd.errors import (
-    Compacted,
-    EtcdError,
-    EtcdRequestRejected,
-    EtcdUnavailable,
-    ReplyTooLarge,
-)
+from controller.eventlog.etcd.errors import Compacted, EtcdError, EtcdRequestRejected, EtcdUnavailable, ReplyTooLarge
 from controller.eventlog.etcd_layout import KeyLayout
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt
 from souverix.etcdrpc import etcdrpc_pb2 as pb
@@ -151,9 +145,7 @@ class CommitReader:
                 return page
             if page.kvs:
                 largest_bytes = max(len(kv.value) for kv in page.kvs)
-                page_commits = min(
-                    max_bytes // largest_bytes, limit * PAGE_GROWTH, MAX_UNSIZED_PAGE_COMMITS
-                )
+                page_commits = min(max_bytes // largest_bytes, limit * PAGE_GROWTH, MAX_UNSIZED_PAGE_COMMITS)
                 self._page_commits = max(1, page_commits)
             return page
 
@@ -162,10 +154,7 @@ class CommitReader:
 
         A sequential read prefetches the next page.
         """
-        kvs = (
-            await self._consume_prefetch(first_offset)
-            or (await self.read_page(first_offset, max_bytes)).kvs
-        )
+        kvs = await self._consume_prefetch(first_offset) or (await self.read_page(first_offset, max_bytes)).kvs
         chain = ChainVerifier(first_offset)
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes

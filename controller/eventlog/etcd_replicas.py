@@ -77,9 +77,7 @@ class EtcdReplicas:
         A value higher than `unless_above` is kept, so replicas that notice the same restore agree on one incarnation.
         """
         key = self._layout.incarnation_key(self._etcd.cluster_id)
-        is_higher = pb.Compare(
-            key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=unless_above.encode()
-        )
+        is_higher = pb.Compare(key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=unless_above.encode())
         with as_log_errors():
             await self._etcd.txn([is_higher], success=[], failure=[put(key, incarnation.encode())])
         return await self.announced_incarnation()
@@ -93,15 +91,9 @@ class EtcdReplicas:
     async def members(self) -> dict[str, pb.Member]:
         """Returns the etcd cluster members, keyed by peer address (HOST:PORT)."""
         with as_log_errors():
-            reply = await self._etcd.call(
-                lambda member: member.cluster.MemberList, pb.MemberListRequest(), write=False
-            )
+            reply = await self._etcd.call(lambda member: member.cluster.MemberList, pb.MemberListRequest(), write=False)
         # etcd's gRPC proxy lists itself as a member without peer URLs.
-        return {
-            member.peerURLs[0].removeprefix("https://"): member
-            for member in reply.members
-            if member.peerURLs
-        }
+        return {member.peerURLs[0].removeprefix("https://"): member for member in reply.members if member.peerURLs}
 
     async def add_learner(self, address: str) -> None:
         """Adds a non-voting member, so that the quorum is unaffected if the new host never starts."""
@@ -125,8 +117,6 @@ class EtcdReplicas:
             request = pb.MemberRemoveRequest(ID=target.ID)
             with as_log_errors():
                 try:
-                    await self._etcd.call(
-                        lambda member: member.cluster.MemberRemove, request, write=True
-                    )
+                    await self._etcd.call(lambda member: member.cluster.MemberRemove, request, write=True)
                 except etcd_errors.OutcomeUnknown as error:
                     raise OutcomeUnknown(str(error)) from error

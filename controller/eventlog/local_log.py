@@ -28,10 +28,7 @@ def is_shared(config: ControllerConfig) -> bool:
 
 def find_local_logs(data_dir: Path) -> list[str]:
     """Returns the names of the local stores that exist in `data_dir`."""
-    store_paths = {
-        SQLITE_FILE: data_dir / SQLITE_FILE,
-        EMBEDDED_ETCD_DIR: data_dir / EMBEDDED_ETCD_DIR / "data",
-    }
+    store_paths = {SQLITE_FILE: data_dir / SQLITE_FILE, EMBEDDED_ETCD_DIR: data_dir / EMBEDDED_ETCD_DIR / "data"}
     return [name for name, path in store_paths.items() if path.exists()]
 
 

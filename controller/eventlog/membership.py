@@ -29,10 +29,7 @@ from souverix.trust.keys import to_pem as key_to_pem
 MEMBERSHIP_FILE = "membership.json"
 
 #: From 1970 to "no well-defined expiration date" (RFC 5280, 4.1.2.5).
-_VALID_FROM, _VALID_UNTIL = (
-    datetime(1970, 1, 1, tzinfo=UTC),
-    datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
-)
+_VALID_FROM, _VALID_UNTIL = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,15 +75,9 @@ class Membership:
         """Issues a server and client certificate for the member at `address` into `directory`. Raises `OSError`."""
         pem, key, (host, _) = self.authority.encode(), new_tls_key(), split_host_port(address)
         ip = parse_ip(host)
-        names = [
-            x509.DNSName(host) if ip is None else x509.IPAddress(ip),
-            x509.IPAddress(ip_address("127.0.0.1")),
-        ]
+        names = [x509.DNSName(host) if ip is None else x509.IPAddress(ip), x509.IPAddress(ip_address("127.0.0.1"))]
         key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        extensions = [
-            (x509.SubjectAlternativeName(names), False),
-            (x509.ExtendedKeyUsage(key_usages), False),
-        ]
+        extensions = [(x509.SubjectAlternativeName(names), False), (x509.ExtendedKeyUsage(key_usages), False)]
         issuer_key: Any = serialization.load_pem_private_key(pem, None)
         directory.mkdir(mode=0o700, exist_ok=True)
         for name, content in (
@@ -125,9 +116,7 @@ class ClusterMember:
         ]
 
 
-def _create_certificate(
-    name: str, key: TlsKey, issuer_key: TlsKey, extensions: list[tuple[Any, bool]]
-) -> bytes:
+def _create_certificate(name: str, key: TlsKey, issuer_key: TlsKey, extensions: list[tuple[Any, bool]]) -> bytes:
     def build_name(role: str) -> x509.Name:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"souverix etcd {role}")])
 

@@ -7,12 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from controller.eventlog.disk import (
-    close_on_error,
-    disk_unwritable_reason,
-    has_schema,
-    primary_code,
-)
+from controller.eventlog.disk import close_on_error, disk_unwritable_reason, has_schema, primary_code
 from controller.eventlog.encoding import (
     CHECKSUM_BYTES,
     add_checksum,
@@ -63,9 +58,7 @@ _NOT_WRITTEN_CODES = frozenset(
         sqlite3.SQLITE_IOERR_WRITE,
     }
 )
-CORRUPTION_CODES = frozenset(
-    {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT}
-)
+CORRUPTION_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT})
 
 
 @contextmanager
@@ -93,11 +86,7 @@ def connect(path: Path, busy_timeout_s: float) -> sqlite3.Connection:
 
 
 def ensure_schema(
-    connection: sqlite3.Connection,
-    path: Path,
-    fresh_identity: str,
-    fresh_head: bytes,
-    fresh_start: bytes | None,
+    connection: sqlite3.Connection, path: Path, fresh_identity: str, fresh_head: bytes, fresh_start: bytes | None
 ) -> str:
     """Initialize a new file or check the schema version of an existing one. Return the file's identity.
 
@@ -125,12 +114,7 @@ def ensure_schema(
                 connection.execute(statement)
             connection.execute(
                 "INSERT INTO log VALUES (1, ?, ?, ?, '', ?, 0)",
-                (
-                    add_checksum("identity", fresh_identity.encode()),
-                    fresh_head,
-                    encode_token(0),
-                    fresh_start,
-                ),
+                (add_checksum("identity", fresh_identity.encode()), fresh_head, encode_token(0), fresh_start),
             )
             connection.execute(f"PRAGMA user_version = {_SCHEMA_VERSION}")
         return verify_file(connection)
@@ -173,9 +157,7 @@ def read_token(connection: sqlite3.Connection) -> int:
 
 def read_records(connection: sqlite3.Connection) -> dict[str, bytes]:
     """Return all metadata records. Raises LogCorrupt if any is damaged, missing or outdated."""
-    rows = connection.execute(
-        "SELECT records_total, name, record FROM log LEFT JOIN records"
-    ).fetchall()
+    rows = connection.execute("SELECT records_total, name, record FROM log LEFT JOIN records").fetchall()
     stored = {name: value for _, name, value in rows if name is not None}
     records = {name: decode_record(name, value) for name, value in stored.items()}
     if not rows or rows[0][0] != sum(map(_extract_checksum, stored.values())):
@@ -206,8 +188,7 @@ def _extract_checksum(stored_bytes: bytes) -> int:
 def measure_usage(connection: sqlite3.Connection) -> StoreUsage:
     """Return the size of the database file and the free space within it."""
     page_bytes, pages, free_pages = (
-        connection.execute(f"PRAGMA {pragma}").fetchone()[0]
-        for pragma in ("page_size", "page_count", "freelist_count")
+        connection.execute(f"PRAGMA {pragma}").fetchone()[0] for pragma in ("page_size", "page_count", "freelist_count")
     )
     return StoreUsage(page_bytes * pages, page_bytes * free_pages)
 
@@ -232,9 +213,7 @@ def is_definitely_not_written(error: sqlite3.Error) -> bool:
     return code in _NOT_WRITTEN_CODES or primary_code(error) in _NOT_WRITTEN_CODES
 
 
-def as_log_error(
-    path: Path, error: sqlite3.Error
-) -> LogCorrupt | LogRequestRejected | LogUnavailable:
+def as_log_error(path: Path, error: sqlite3.Error) -> LogCorrupt | LogRequestRejected | LogUnavailable:
     """Translate a SQLite error into an event log error."""
     code = primary_code(error)
     # The statements are constants, so a generic SQL error means that the file header or the schema is damaged.
@@ -246,7 +225,5 @@ def as_log_error(
     if code in {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_CANTOPEN}:
         return LogRequestRejected(f"{path}: {error}; check its owner and permissions")
     if code == sqlite3.SQLITE_IOERR:
-        return LogUnavailable(
-            f"{path}: {error}; check the disk for I/O errors, quotas and file size limits"
-        )
+        return LogUnavailable(f"{path}: {error}; check the disk for I/O errors, quotas and file size limits")
     return LogUnavailable(f"{path}: {error}")

@@ -50,21 +50,8 @@ from controller.eventlog.errors import (
     OutcomeUnknown,
     Trimmed,
 )
-from controller.eventlog.port import (
-    EMPTY_HASH,
-    MAX_COMMIT_BYTES,
-    CommitAt,
-    Head,
-    Leadership,
-    ReclaimResult,
-    StoreUsage,
-)
-from controller.eventlog.sqlite_file import (
-    CORRUPTION_CODES,
-    as_log_error,
-    is_definitely_not_written,
-    transaction,
-)
+from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, CommitAt, Head, Leadership, ReclaimResult, StoreUsage
+from controller.eventlog.sqlite_file import CORRUPTION_CODES, as_log_error, is_definitely_not_written, transaction
 
 POLL_INTERVAL_S = 0.2
 """Polling interval for changes made by other processes, such as a released lock or a new commit."""
@@ -163,9 +150,7 @@ class SqliteLog:
     async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
-            raise CommitTooLarge(
-                f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})"
-            )
+            raise CommitTooLarge(f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})")
         new_head = await self._run(lambda: self._append(leadership, expected, commit))
         self._append_event.set()
         self._append_event = asyncio.Event()
@@ -194,9 +179,7 @@ class SqliteLog:
             pass
         await self._run(lambda: sqlite_file.truncate_wal(self._connection))
         space_after = await self.space()
-        return ReclaimResult(
-            max(0, space_before.file_bytes - space_after.file_bytes), stalled_s=0.0
-        )
+        return ReclaimResult(max(0, space_before.file_bytes - space_after.file_bytes), stalled_s=0.0)
 
     async def space(self) -> StoreUsage:
         """Implements StoredLog.space."""
@@ -252,9 +235,7 @@ class SqliteLog:
                     raise
                 if str(error) != logged_error:
                     logged_error = str(error)
-                    _log.warning(
-                        "cannot acquire leadership until the disk is writable: %s", logged_error
-                    )
+                    _log.warning("cannot acquire leadership until the disk is writable: %s", logged_error)
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _campaign(self, candidate_id: str) -> SqliteLeadershipLease:
@@ -297,9 +278,7 @@ class SqliteLog:
 
         if self._closed:
             raise LogUnavailable(f"{self._path} is closed")
-        return await asyncio.get_running_loop().run_in_executor(
-            self._thread, run_translating_errors
-        )
+        return await asyncio.get_running_loop().run_in_executor(self._thread, run_translating_errors)
 
     @property
     def _connection(self) -> sqlite3.Connection:
@@ -333,11 +312,7 @@ class SqliteLog:
         head = encode_head(initial_head)
         with close_on_error(sqlite_file.connect(self._path, BUSY_TIMEOUT_S)) as connection:
             self._identity = sqlite_file.ensure_schema(
-                connection,
-                self._path,
-                self._fresh_identity,
-                head,
-                head if initial_head.next_offset else None,
+                connection, self._path, self._fresh_identity, head, head if initial_head.next_offset else None
             )
         self._open_connection, self._is_read_only = connection, False
 
@@ -376,53 +351,35 @@ class SqliteLog:
                 if is_rejected or primary_code(error) in CORRUPTION_CODES:
                     raise
                 last_error = error
-        raise OutcomeUnknown(
-            f"{self._path}: cannot determine whether the commit was written: {last_error}"
-        )
+        raise OutcomeUnknown(f"{self._path}: cannot determine whether the commit was written: {last_error}")
 
-    def _propose(
-        self, leadership: Leadership, expected_head: Head, new_head: Head, encoded_commit: bytes
-    ) -> None:
+    def _propose(self, leadership: Leadership, expected_head: Head, new_head: Head, encoded_commit: bytes) -> None:
         connection = self._connection
         with transaction(connection):
             head = self._read_head()
-            if (
-                head != expected_head
-                and self._read_stored_commit(expected_head.next_offset) == encoded_commit
-            ):
+            if head != expected_head and self._read_stored_commit(expected_head.next_offset) == encoded_commit:
                 return
             self._check_leadership(leadership)
             if head.nonce != expected_head.nonce:
                 raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
             if head != expected_head:
-                raise HeadMoved(
-                    f"the log ends at offset {head.next_offset}, expected {expected_head.next_offset}"
-                )
-            connection.execute(
-                "INSERT INTO commits VALUES (?, ?)", (expected_head.next_offset, encoded_commit)
-            )
+                raise HeadMoved(f"the log ends at offset {head.next_offset}, expected {expected_head.next_offset}")
+            connection.execute("INSERT INTO commits VALUES (?, ?)", (expected_head.next_offset, encoded_commit))
             connection.execute("UPDATE log SET head = ?", (encode_head(new_head),))
 
     def _check_leadership(self, leadership: Leadership) -> None:
         """Raise Fenced if the fencing token is stale, and persist a pending election. Requires an open transaction."""
         token = sqlite_file.read_token(self._connection)
-        if (
-            self._pending_election is not None
-            and token < leadership.token == self._pending_election[0]
-        ):
+        if self._pending_election is not None and token < leadership.token == self._pending_election[0]:
             self._connection.execute(
                 "UPDATE log SET token = ?, candidate = ?",
                 (sqlite_file.encode_token(leadership.token), self._pending_election[1]),
             )
         elif token != leadership.token:
-            raise Fenced(
-                f"leadership lost (fencing token {leadership.token}); the current token is {token}"
-            )
+            raise Fenced(f"leadership lost (fencing token {leadership.token}); the current token is {token}")
 
     def _read_stored_commit(self, offset: int) -> bytes | None:
-        row = self._connection.execute(
-            "SELECT stored FROM commits WHERE log_offset = ?", (offset,)
-        ).fetchone()
+        row = self._connection.execute("SELECT stored FROM commits WHERE log_offset = ?", (offset,)).fetchone()
         return row[0] if row else None
 
     def _read(self, chain: ChainVerifier, max_bytes: int) -> list[CommitAt]:
@@ -473,9 +430,7 @@ class SqliteLog:
 
     def _publish_archived_offset(self, replica: str, offset: int) -> None:
         with transaction(self._connection):
-            self._connection.execute(
-                "INSERT OR REPLACE INTO archived VALUES (?, ?)", (replica, offset)
-            )
+            self._connection.execute("INSERT OR REPLACE INTO archived VALUES (?, ?)", (replica, offset))
 
     def _put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         with transaction(self._connection):

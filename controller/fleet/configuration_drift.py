@@ -49,9 +49,7 @@ def _hash(document: Struct) -> str:
     try:
         return sha256_digest(rfc8785.dumps(struct_to_document(document)))
     except ValueError as error:
-        raise InvalidWrite(
-            f"the configuration is not valid JSON: {error}", field="configuration"
-        ) from error
+        raise InvalidWrite(f"the configuration is not valid JSON: {error}", field="configuration") from error
 
 
 #: A field value: a string, number, boolean or list. Lists can also contain objects and null.
@@ -108,19 +106,14 @@ class ComparisonRules:
 
 def format_path(path: Path) -> str:
     """Formats a path in dotted notation. Ambiguous keys are quoted as JSON strings."""
-    return ".".join(
-        name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
-        for name in path
-    )
+    return ".".join(name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False) for name in path)
 
 
 def parse_path(text: str) -> Path:
     """Parses a path produced by `format_path`. Raises `ValueError` if the path is malformed."""
     names = _PATH_SEGMENT.findall(text)
     if ".".join(names) != text:
-        raise ValueError(
-            f"invalid field path {text[:80]!r}: keys that contain a dot or a quote must be quoted"
-        )
+        raise ValueError(f"invalid field path {text[:80]!r}: keys that contain a dot or a quote must be quoted")
     return tuple(json.loads(name) if name.startswith('"') else name for name in names)
 
 
@@ -141,13 +134,9 @@ def merge_drift_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> Co
     enforced_severities: set[str] = set()
     for rules, is_enforced in levels:
         level_defaults = flatten_document(rules.defaults)
-        defaults.update(
-            (path, leaf) for path, leaf in level_defaults.items() if path not in enforced_defaults
-        )
+        defaults.update((path, leaf) for path, leaf in level_defaults.items() if path not in enforced_defaults)
         severities.update(
-            (name, severity)
-            for name, severity in rules.severities.items()
-            if name not in enforced_severities
+            (name, severity) for name, severity in rules.severities.items() if name not in enforced_severities
         )
         unordered_paths.update(rules.unordered_fields)
         if is_enforced:
@@ -168,9 +157,7 @@ def compare_fields(
         if not are_values_equal(desired_value, actual_value, unordered=is_unordered):
             default_severity = EXTRA_SEVERITY if desired_value is None else MISMATCH_SEVERITY
             differences.append(
-                FieldDifference(
-                    path, desired_value, actual_value, rules.get_severity(path, default_severity)
-                )
+                FieldDifference(path, desired_value, actual_value, rules.get_severity(path, default_severity))
             )
     return sorted(differences, key=lambda difference: difference.path)
 
@@ -188,9 +175,7 @@ def are_values_equal(left: Leaf, right: Leaf, *, unordered: bool = False) -> boo
             left, right = sorted(left, key=_sort_key), sorted(right, key=_sort_key)
         return all(are_values_equal(a, b) for a, b in zip(left, right, strict=True))
     if isinstance(left, dict) and isinstance(right, dict):
-        return left.keys() == right.keys() and all(
-            are_values_equal(left[name], right[name]) for name in left
-        )
+        return left.keys() == right.keys() and all(are_values_equal(left[name], right[name]) for name in left)
     return left == right
 
 

@@ -9,12 +9,7 @@ from controller.fleet.state_view import exists, get_resource_name
 from federation.events.aspects import JOB
 from federation.state.state import FederationState
 from souverix.trust.documents import struct_to_document
-from souverix.trust.secret_values import (
-    compute_secret_id,
-    find_key_names,
-    iter_secrets,
-    parse_key_name,
-)
+from souverix.trust.secret_values import compute_secret_id, find_key_names, iter_secrets, parse_key_name
 from souverix.v1.command_pb2 import ApplyConfig
 from souverix.v1.node_pb2 import DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
@@ -25,9 +20,7 @@ def iter_spec_secrets(spec: PolicySpec | DesiredState | ApplyConfig) -> Iterator
     """Yields a (field, ciphertext) pair for each secret in `spec`. Fields have the form "sip:db.password"."""
     attribute = "document" if isinstance(spec, ApplyConfig) else "configuration"
     for component in sorted(spec.components):
-        for path, ciphertext in iter_secrets(
-            struct_to_document(getattr(spec.components[component], attribute))
-        ):
+        for path, ciphertext in iter_secrets(struct_to_document(getattr(spec.components[component], attribute))):
             yield f"{component}:{'.'.join(path)}", ciphertext
 
 
@@ -44,9 +37,7 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
     for revision in reversed(history.revisions):
         if revision.is_approved and not revision.is_loser:
             declared_secrets = set(iter_spec_secrets(revision.spec))
-            for field in (
-                dict(seen_secrets - declared_secrets).keys() & dict(declared_secrets).keys()
-            ):
+            for field in dict(seen_secrets - declared_secrets).keys() & dict(declared_secrets).keys():
                 replaced_ms[field] = revision.time_ms
             seen_secrets |= declared_secrets & secrets
     return replaced_ms
@@ -75,9 +66,7 @@ def iter_subject_secrets(
         for spec in _read_specs(state, domain, subject)
         if any(map(matches_key, find_key_names(spec.SerializeToString())))
     )
-    for field, ciphertext in dict.fromkeys(
-        secret for spec in matching_specs for secret in iter_spec_secrets(spec)
-    ):
+    for field, ciphertext in dict.fromkeys(secret for spec in matching_specs for secret in iter_spec_secrets(spec)):
         if (key := parse_key_name(ciphertext)) and matches_key(key):
             yield Secret(
                 resource=get_resource_name(domain, subject),
@@ -88,9 +77,7 @@ def iter_subject_secrets(
             )
 
 
-def _read_specs(
-    state: FederationState, domain: str, subject: str
-) -> list[PolicySpec | ApplyConfig]:
+def _read_specs(state: FederationState, domain: str, subject: str) -> list[PolicySpec | ApplyConfig]:
     if subject.startswith("jobs/"):
         job = JOB.read(state, domain, subject)
         return [job.action.apply_config] if job and exists(state, domain, subject) else []

@@ -38,9 +38,7 @@ def changed_paths(old: Struct, new: Struct, prefix: Keys = ()) -> Iterator[Keys]
     """Yields the shortest paths at which `new` adds or changes a value."""
     for key, value in new.fields.items():
         old_value = old.fields.get(key)
-        if old_value is not None and all(
-            side.HasField("struct_value") for side in (old_value, value)
-        ):
+        if old_value is not None and all(side.HasField("struct_value") for side in (old_value, value)):
             yield from changed_paths(old_value.struct_value, value.struct_value, (*prefix, key))
         elif old_value is None or old_value != value:
             yield *prefix, key

@@ -18,9 +18,7 @@ def effective_drift_correction(state_view: StateView, domain: str) -> domain_pb2
     return next(filter(None, declared_values), domain_pb2.DRIFT_CORRECTION_REPORT)
 
 
-def get_effective_quarantine_rules(
-    state_view: StateView, domain: str
-) -> domain_pb2.QuarantineRules | None:
+def get_effective_quarantine_rules(state_view: StateView, domain: str) -> domain_pb2.QuarantineRules | None:
     """Returns a domain's effective rules for automatic quarantine, or None if there are none."""
     specs = _iter_specs_to_root(state_view, domain)
     return next((spec.quarantine for spec in specs if spec.HasField("quarantine")), None)
@@ -47,10 +45,7 @@ def find_domain_requiring_hardware_keys(state_view: StateView, domain: str) -> s
 
 def find_observe_only_domains(state_view: StateView, domain: str) -> list[str]:
     """Returns the domains that keep any node in the subtree of `domain` from changing, from the root down."""
-    related_domains = (
-        *path_to(state_view, domain)[:-1],
-        *get_authority_table(state_view).list_subtree(domain),
-    )
+    related_domains = (*path_to(state_view, domain)[:-1], *get_authority_table(state_view).list_subtree(domain))
     return [name for name in related_domains if _read_live_spec(state_view, name).observe_only]
 
 

@@ -6,9 +6,7 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.record import Assignment
 from controller.fleet.state_view import get_effective_ms
-from controller.fleet.twin.compliance import (
-    find_drift_sources,
-)
+from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.drift import NodeDrift
 from souverix.v1 import drift_pb2
 

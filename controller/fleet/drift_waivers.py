@@ -8,12 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 
-from controller.fleet.configuration_drift import (
-    Leaf,
-    are_values_equal,
-    leaf_to_value,
-    value_to_leaf,
-)
+from controller.fleet.configuration_drift import Leaf, are_values_equal, leaf_to_value, value_to_leaf
 from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite, NotFound, WrongState
 from souverix.internal.v1 import facts_pb2
@@ -52,9 +47,7 @@ class Waivers:
             if waiver.any_value:
                 if covers(waiver.field, field):
                     return waiver
-            elif waiver.field == field and are_values_equal(
-                value_to_leaf(waiver.accepted_value), actual
-            ):
+            elif waiver.field == field and are_values_equal(value_to_leaf(waiver.accepted_value), actual):
                 return waiver
         return None
 
@@ -88,13 +81,9 @@ def check_waiver(field: str, reason: str, expire_ms: int | None, now_ms: int) ->
             field="field",
         )
     if not reason:
-        raise InvalidWrite(
-            "reason is required: explain why this drift is acceptable", field="reason"
-        )
+        raise InvalidWrite("reason is required: explain why this drift is acceptable", field="reason")
     if expire_ms is None:
-        raise InvalidWrite(
-            "expire_time is required: waivers cannot be permanent", field="expire_time"
-        )
+        raise InvalidWrite("expire_time is required: waivers cannot be permanent", field="expire_time")
     if expire_ms <= now_ms:
         raise InvalidWrite("expire_time is in the past", field="expire_time")
     if expire_ms > now_ms + MAX_WAIVER_DAYS * _DAY_MS:
@@ -129,8 +118,7 @@ def with_waiver(
     ]
     if len(other_waivers) >= MAX_WAIVERS:
         raise WrongState(
-            f"the node has too many waivers (limit {MAX_WAIVERS}); revoke a waiver or change the "
-            "node's desired state"
+            f"the node has too many waivers (limit {MAX_WAIVERS}); revoke a waiver or change the node's desired state"
         )
     new_waiver = drift_pb2.DriftWaiver()
     new_waiver.CopyFrom(waiver)
@@ -149,17 +137,13 @@ def with_waiver(
     return facts_pb2.DriftWaivers(waivers=[*other_waivers, new_waiver])
 
 
-def without_waiver(
-    drift_waivers: facts_pb2.DriftWaivers | None, field: str, now_ms: int
-) -> facts_pb2.DriftWaivers:
+def without_waiver(drift_waivers: facts_pb2.DriftWaivers | None, field: str, now_ms: int) -> facts_pb2.DriftWaivers:
     """Returns a node's active waivers without the waiver for `field`. Raises `NotFound` if there is no such waiver."""
     active_waivers = Waivers(drift_waivers, now_ms).active()
     remaining_waivers = [waiver for waiver in active_waivers if waiver.field != field]
     if len(remaining_waivers) == len(active_waivers):
         waived_fields = ", ".join(waiver.field for waiver in active_waivers) or "none"
-        raise NotFound(
-            f"no waiver found for {field[:80]!r} (waived fields: {waived_fields})", field="field"
-        )
+        raise NotFound(f"no waiver found for {field[:80]!r} (waived fields: {waived_fields})", field="field")
     return facts_pb2.DriftWaivers(waivers=remaining_waivers)
 
 

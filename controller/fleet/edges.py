@@ -5,14 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
-from controller.fleet.vertices import (
-    DECLARABLE_EDGE_TYPES,
-    DOMAINS,
-    Edge,
-    EdgeType,
-    edge_endpoints,
-    make_vertex_name,
-)
+from controller.fleet.vertices import DECLARABLE_EDGE_TYPES, DOMAINS, Edge, EdgeType, edge_endpoints, make_vertex_name
 from federation.events.aspects import RELATIONSHIP
 
 #: The collection that stores declared edges.
@@ -85,9 +78,7 @@ def load_declared_edges(state_view: StateView) -> DeclaredEdges:
     """Builds the index of all declared edges."""
     edges = DeclaredEdges()
     for domain, subject in committed_state(state_view).iter_subjects_in_all_domains(RELATIONSHIPS):
-        edges.put(
-            get_resource_name(domain, subject), get_declared_edge(state_view, domain, subject)
-        )
+        edges.put(get_resource_name(domain, subject), get_declared_edge(state_view, domain, subject))
     return edges
 
 

@@ -12,14 +12,10 @@ from souverix.v1.node_pb2 import ActualState
 
 def may_hold_reports(state: FederationState, domain: str) -> bool:
     """Returns whether this controller has ever held a report of a node in `domain`."""
-    return any(
-        stream.lane is Lane.LOCAL for stream in state.stream_directory.list_streams([domain])
-    )
+    return any(stream.lane is Lane.LOCAL for stream in state.stream_directory.list_streams([domain]))
 
 
-def _is_held(
-    state_view: StateView, local: Write[ActualState], published: Write[ActualState] | None
-) -> bool:
+def _is_held(state_view: StateView, local: Write[ActualState], published: Write[ActualState] | None) -> bool:
     """Returns whether a node's local report is newer than its published report.
 
     The agent's report numbers decide, because timestamps can go backwards. A revocation cannot list local streams,
@@ -45,9 +41,7 @@ def find_held_report(state_view: StateView, domain: str, subject: str) -> Write[
     return local if _is_held(state_view, local, published) else None
 
 
-def find_latest_report(
-    state_view: StateView, domain: str, subject: str
-) -> Write[ActualState] | None:
+def find_latest_report(state_view: StateView, domain: str, subject: str) -> Write[ActualState] | None:
     """Returns the latest report of a node ("nodes/{id}"), or None if it has never reported.
 
     Code that uses neither gauges nor report times can read `ACTUAL_STATE` instead.

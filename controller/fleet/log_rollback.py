@@ -64,15 +64,10 @@ def has_recent_restore(state_view: StateView, domain: str, now_ms: int) -> bool:
     restore = get_latest_record(state_view, domain)
     if restore is None or not restore.HasField("start_time"):
         return False
-    return (
-        not restore.HasField("end_time")
-        or now_ms < restore.end_time.ToMilliseconds() + RECENT_RESTORE_MS
-    )
+    return not restore.HasField("end_time") or now_ms < restore.end_time.ToMilliseconds() + RECENT_RESTORE_MS
 
 
-def _iter_records(
-    state_view: StateView, domain: str, controller: str
-) -> Iterator[facts_pb2.LogRolledBack]:
+def _iter_records(state_view: StateView, domain: str, controller: str) -> Iterator[facts_pb2.LogRolledBack]:
     """Yields a controller's restore records, without the claims that could affect its replacement.
 
     A record for a later incarnation would keep that incarnation out of recovery mode.
@@ -124,9 +119,7 @@ def _last_restore(state: FederationState, identity: Identity) -> str:
     return max(filter(is_restored, invalidated_incarnations), default="")
 
 
-def build_rollback_record(
-    state_view: StateView, domain: str, incarnation: str, now_ms: int
-) -> facts_pb2.LogRolledBack:
+def build_rollback_record(state_view: StateView, domain: str, incarnation: str, now_ms: int) -> facts_pb2.LogRolledBack:
     """Builds the rollback record for a controller that is starting a new incarnation.
 
     Args:
@@ -153,9 +146,7 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
     The backoff slows two clones that keep rolling each other back to one rollback per minute.
     """
     previous_write = state.winner(key)
-    excess_repeats = (
-        previous_write.body().repeats - MAX_REPEATS_PER_RESTORE if previous_write is not None else 0
-    )
+    excess_repeats = previous_write.body().repeats - MAX_REPEATS_PER_RESTORE if previous_write is not None else 0
     return min(MAX_PAUSE_S, 2.0 ** min(excess_repeats, MAX_PAUSE_S)) if excess_repeats > 0 else 0.0
 
 
@@ -170,9 +161,7 @@ def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     )
 
 
-def may_name_events(
-    state_view: StateView, domain: str, drop_record: facts_pb2.DroppedEvents
-) -> bool:
+def may_name_events(state_view: StateView, domain: str, drop_record: facts_pb2.DroppedEvents) -> bool:
     """Returns whether a report in `domain` may name its events. The domain's users may not read an ancestor's."""
     return drop_record.domain not in (get_authority_table(state_view).get_path(domain) or ())[:-1]
 
@@ -194,8 +183,4 @@ def format_omissions(drop_record: facts_pb2.DroppedEvents, reporter: str, *, is_
 
 def format_dropped_count(drop_record: facts_pb2.DroppedEvents) -> str:
     """Formats the number of dropped events for display."""
-    return (
-        f"{drop_record.count} or more"
-        if drop_record.count >= MAX_TRACKED_EVENTS
-        else str(drop_record.count)
-    )
+    return f"{drop_record.count} or more" if drop_record.count >= MAX_TRACKED_EVENTS else str(drop_record.count)

@@ -7,15 +7,7 @@ from __future__ import annotations
 import hashlib
 
 from controller.fleet.lifecycle.evidence import is_stable
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ENROLLMENT,
-    EXISTENCE,
-    INVENTORY,
-    LIFECYCLE,
-    LINK_STATE,
-    PLACEMENT,
-)
+from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, PLACEMENT
 from federation.events.codec import Write
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -68,19 +60,12 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
         if location.moved_from_domain == domain:
             flags |= HAS_LEFT
     lifecycle_writes, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
-    lifecycle_state = (
-        lifecycle_writes[0].body_as(LIFECYCLE)
-        if lifecycle_writes
-        else lifecycle_pb2.LifecycleState()
-    )
+    lifecycle_state = lifecycle_writes[0].body_as(LIFECYCLE) if lifecycle_writes else lifecycle_pb2.LifecycleState()
     if lifecycle_state.HasField("expire_time"):
         flags |= EXPIRES
     report_writes = aspects.get(ACTUAL_STATE)
     # An invalid health value is treated as unset, so the report needs no validation.
-    if not is_stable(
-        lifecycle_state,
-        report_writes[0].unchecked_body() if report_writes else node_pb2.ActualState(),
-    ):
+    if not is_stable(lifecycle_state, report_writes[0].unchecked_body() if report_writes else node_pb2.ActualState()):
         flags |= MAY_TRANSITION
     if inventory and inventory[0].body_as(INVENTORY).blobs:
         flags |= HAD_BLOBS if is_deleted else HAS_BLOBS
@@ -97,9 +82,7 @@ def _hash_blobs(inventory: observation_pb2.Inventory) -> int:
     return int.from_bytes(hashlib.blake2b(repr(digests).encode(), digest_size=6).digest())
 
 
-def may_change_flags(
-    previous: Write[node_pb2.ActualState], report: Write[node_pb2.ActualState]
-) -> bool:
+def may_change_flags(previous: Write[node_pb2.ActualState], report: Write[node_pb2.ActualState]) -> bool:
     """Returns whether `compute_flags` may have a different result after `report` has replaced `previous`."""
     return previous.unchecked_body().runtime.health != report.unchecked_body().runtime.health
 
@@ -113,9 +96,7 @@ def may_have_flags(state: FederationState, domain: str, subject: str, mask: int)
     return flags is None or bool(flags & mask)
 
 
-def list_flagged(
-    state: FederationState, domain: str, mask: int, collection: str = "nodes"
-) -> list[str]:
+def list_flagged(state: FederationState, domain: str, mask: int, collection: str = "nodes") -> list[str]:
     """Returns the subjects in one of a domain's collections for which `may_have_flags` is true."""
     if (domain, collection) not in state.table.subjects:
         return []

@@ -87,11 +87,7 @@ class PendingAudit:
                 outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
                 reason=group.reason,
                 suppressed_count=tally.count,
-                details={
-                    "domain": group.domain,
-                    "controller": group.controller,
-                    "last": tally.example,
-                },
+                details={"domain": group.domain, "controller": group.controller, "last": tally.example},
             )
             for group, tally in islice(self.unaudited.items(), limit)
         ]
@@ -122,9 +118,7 @@ class PendingAudit:
         if record.action not in (SUPERSEDED_WRITE, RUN_QUARANTINED):
             return
         details = record.details
-        group = UnauditedGroup(
-            record.action, details["domain"], details["controller"], record.reason
-        )
+        group = UnauditedGroup(record.action, details["domain"], details["controller"], record.reason)
         tally = self.unaudited.get(group)
         if tally is not None:
             tally.count -= record.suppressed_count

@@ -16,13 +16,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.audit.changes import truncate_value
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    exists,
-    get_effective_time,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, committed_state, exists, get_effective_time, timestamp
 from federation.errors import ManualChangeProtected
 from federation.events import aspects
 from federation.events.aspects import EXISTENCE
@@ -58,11 +52,7 @@ _ASPECTS_BY_COLLECTION: Final[dict[str, tuple[Aspect, ...]]] = {
 _RESOURCE_ASPECTS: Final[dict[Aspect, tuple[Aspect, ...]]] = {
     aspects.SUPPLY_POLICY: (aspects.SUPPLY_POLICY,),
     aspects.ATTESTATION_POLICY: (aspects.ATTESTATION_POLICY,),
-    **{
-        aspect: (EXISTENCE, *values)
-        for values in _ASPECTS_BY_COLLECTION.values()
-        for aspect in values
-    },
+    **{aspect: (EXISTENCE, *values) for values in _ASPECTS_BY_COLLECTION.values() for aspect in values},
 }
 
 #: A larger provenance is summarized, so that it never makes a manual edit exceed the event size limit.
@@ -95,9 +85,7 @@ def derive_provenance(proposal: Proposal, key: Key, body: Any, author: Author) -
     if not any(write.event().HasField("provenance") for write in siblings):
         return None
     change = Provenance.Change(
-        principal=author.principal,
-        reason=truncate_value(author.reason, _MAX_REASON_CHARS),
-        time_ms=proposal.wall_ms,
+        principal=author.principal, reason=truncate_value(author.reason, _MAX_REASON_CHARS), time_ms=proposal.wall_ms
     )
     if key.aspect == EXISTENCE:
         return Provenance(changes=[] if body.exists else [change])
@@ -110,9 +98,7 @@ def read_apply_status(state_view: StateView, key: Key) -> ApplyStatus | None:
     return build_apply_status(state_view, values)
 
 
-def build_apply_status(
-    state_view: StateView, values: Iterable[tuple[Key, Siblings]]
-) -> ApplyStatus | None:
+def build_apply_status(state_view: StateView, values: Iterable[tuple[Key, Siblings]]) -> ApplyStatus | None:
     """Like `read_apply_status`, for a resource whose concurrent values have already been read."""
     status, rank = ApplyStatus(), committed_state(state_view).rank
     for each, siblings in values:
@@ -122,11 +108,7 @@ def build_apply_status(
             status.managed = True
             status.manual_changes.extend(map(_to_message, _read_changes(state_view.winner(each))))
         for write in conflicting_writes(each, siblings, rank):
-            own_reasons = (
-                change.reason
-                for change in _read_changes(write)[-1:]
-                if change.principal == write.principal
-            )
+            own_reasons = (change.reason for change in _read_changes(write)[-1:] if change.principal == write.principal)
             status.manual_changes.add(
                 principal=write.principal,
                 reason=next(own_reasons, ""),
@@ -176,9 +158,7 @@ def _derive_applied(proposal: Proposal, key: Key, body: Any, author: Author) -> 
     return Provenance(changes=remaining)
 
 
-def _derive_manual(
-    proposal: Proposal, key: Key, body: Any, change: Provenance.Change
-) -> Provenance:
+def _derive_manual(proposal: Proposal, key: Key, body: Any, change: Provenance.Change) -> Provenance:
     """Adds the values that a manual write changes to `change`, and combines it with the earlier changes."""
     existence, winner = key._replace(aspect=EXISTENCE), proposal.winner(key)
     if _is_being_recreated(proposal, key) and not _read_changes(proposal.state.winner(existence)):
@@ -253,9 +233,7 @@ def _list_fields(changes: Iterable[Provenance.Change]) -> Iterator[str]:
     return (path for change in changes for path in change.applied_digests)
 
 
-def _without_fields(
-    changes: Iterable[Provenance.Change], paths: set[str]
-) -> list[Provenance.Change]:
+def _without_fields(changes: Iterable[Provenance.Change], paths: set[str]) -> list[Provenance.Change]:
     """Returns copies of `changes` without the given paths, omitting changes that have no other paths."""
     remaining = []
     for change in changes:
@@ -263,10 +241,7 @@ def _without_fields(
         if kept := {path: digest for path, digest in digests.items() if path not in paths}:
             remaining.append(
                 Provenance.Change(
-                    principal=change.principal,
-                    reason=change.reason,
-                    time_ms=change.time_ms,
-                    applied_digests=kept,
+                    principal=change.principal, reason=change.reason, time_ms=change.time_ms, applied_digests=kept
                 )
             )
     return remaining

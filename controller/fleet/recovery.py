@@ -61,11 +61,7 @@ def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[Author
     """Yields the authority record of every descendant of `domain` that has a controller, including retired domains."""
     for records in (tree.records, tree.retired):
         for record in records.values():
-            if (
-                record.controller
-                and record.domain != domain
-                and tree.is_within(record.domain, domain)
-            ):
+            if record.controller and record.domain != domain and tree.is_within(record.domain, domain):
                 yield record
 
 
@@ -79,9 +75,7 @@ def has_unfinished_recovery(state: FederationState, identity: Identity) -> bool:
 
 def is_recovering(state: FederationState, identity: Identity) -> bool:
     """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
-    return has_unfinished_recovery(state, identity) and any(
-        descendant_controllers(state.authority, identity.domain)
-    )
+    return has_unfinished_recovery(state, identity) and any(descendant_controllers(state.authority, identity.domain))
 
 
 def may_lack_own_events(state: FederationState, identity: Identity) -> bool:
@@ -128,16 +122,12 @@ def recovering_since_ms(state_view: StateView, domain: str) -> int | None:
 def predates_restore(state: FederationState, identity: Identity, incarnation: str) -> bool:
     """Returns whether this controller has been restored again since `restored_incarnation` returned `incarnation`."""
     restored_incarnation = log_rollback.restored_incarnation(state, identity.domain)
-    return incarnation < restored_incarnation or log_rollback.has_unrecorded_restore(
-        state, identity
-    )
+    return incarnation < restored_incarnation or log_rollback.has_unrecorded_restore(state, identity)
 
 
 def must_resume(state: FederationState, domain: str) -> bool:
     """Returns whether recovery mode must resume because a lost retirement or revocation has been discovered."""
-    return unfinished_recovery_record(state, domain) is None and _has_unreviewed_exclusions(
-        state, domain
-    )
+    return unfinished_recovery_record(state, domain) is None and _has_unreviewed_exclusions(state, domain)
 
 
 def _has_unreviewed_exclusions(state: FederationState, domain: str) -> bool:
@@ -225,9 +215,7 @@ def _iter_due_cuts(state: FederationState, identity: Identity) -> Iterator[Strea
     return deferred_revocations.iter_due_cuts(state, is_recovering=is_recovering(state, identity))
 
 
-def _iter_due_revocation_targets(
-    state: FederationState, identity: Identity
-) -> Iterator[StreamSealed]:
+def _iter_due_revocation_targets(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:
     if not is_recovering(state, identity):
         yield from deferred_revocations.iter_due_targets(state, identity)
 
@@ -247,9 +235,7 @@ def _write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
 def _get_current_record(proposal: Proposal) -> LogRolledBack:
     identity = proposal.identity
     if log_rollback.has_unrecorded_restore(proposal, identity):
-        return log_rollback.build_rollback_record(
-            proposal, identity.domain, identity.incarnation, proposal.wall_ms
-        )
+        return log_rollback.build_rollback_record(proposal, identity.domain, identity.incarnation, proposal.wall_ms)
     return log_rollback.get_latest_record(proposal, identity.domain) or LogRolledBack()
 
 
@@ -268,9 +254,7 @@ def _advance_key_epoch(record: LogRolledBack, wall_ms: int) -> None:
     record.key_epoch = max(wall_ms, record.key_epoch + 1)
 
 
-def _get_key_generation_before_restore(
-    state: FederationState, domain: str, record: LogRolledBack
-) -> int:
+def _get_key_generation_before_restore(state: FederationState, domain: str, record: LogRolledBack) -> int:
     """Returns the highest generation of the domain's keys that were published before a restore."""
     writes = state.siblings(published_key(domain))
     earlier_writes = (write for write in writes if write.origin.incarnation < record.incarnation)
@@ -287,9 +271,7 @@ def _write_record(proposal: Proposal, record: LogRolledBack, action: str, messag
         message=message,
         details={"incarnation": str(record.incarnation)},
     )
-    proposal.write(
-        *log_rollback.rollback_record_key(domain, controller), record, principal=entry.principal
-    )
+    proposal.write(*log_rollback.rollback_record_key(domain, controller), record, principal=entry.principal)
     write_audit(proposal, entry, domain=domain)
 
 
@@ -297,17 +279,11 @@ def _get_target_key(domain: str) -> Key[CatchUpTarget]:
     return Key(domain, f"recoveries/{domain}", CATCH_UP_TARGET)
 
 
-def _find_catch_up_targets(
-    state: FederationState, domain: str, record: LogRolledBack
-) -> list[CatchUpTarget]:
+def _find_catch_up_targets(state: FederationState, domain: str, record: LogRolledBack) -> list[CatchUpTarget]:
     """Returns the catch-up targets that were written in response to the restore in `record`."""
     targets = (write.body() for write in state.siblings(_get_target_key(domain)))
     restore_id = record.incarnation, record.time.ToMilliseconds()
-    return [
-        target
-        for target in targets
-        if (target.incarnation, target.time.ToMilliseconds()) == restore_id
-    ]
+    return [target for target in targets if (target.incarnation, target.time.ToMilliseconds()) == restore_id]
 
 
 def _iter_positions(target: CatchUpTarget) -> Iterator[tuple[StreamId, int]]:
@@ -327,16 +303,13 @@ def _is_applied(state: FederationState, target: CatchUpTarget) -> bool:
 def _has_reachable_target(scope: LinkScope, record: LogRolledBack) -> bool:
     """Returns whether a child has a target that no later revocation or ID collision has made unreachable."""
     return any(
-        _is_applied(scope.state, target)
-        and all(scope.is_sent(stream) for stream, _ in _iter_positions(target))
+        _is_applied(scope.state, target) and all(scope.is_sent(stream) for stream, _ in _iter_positions(target))
         for target in _find_catch_up_targets(scope.state, scope.child_domain, record)
     )
 
 
 def _build_scope(state: FederationState, parent: Identity, child: AuthorityRecord) -> LinkScope:
-    return LinkScope(
-        state, parent.domain, parent.controller, PeerRole.CHILD, child.controller, child.domain
-    )
+    return LinkScope(state, parent.domain, parent.controller, PeerRole.CHILD, child.controller, child.domain)
 
 
 def _has_caught_up(state: FederationState, domain: str) -> bool:
@@ -360,18 +333,12 @@ def _children_awaiting_target(
 
     def last_write_offset(domain: str) -> int:
         stream_state = state.streams.get(StreamId(domain, origin, CATCH_UP_TARGET.lane))
-        return (
-            stream_state.index.require_offset(stream_state.received)
-            if stream_state and stream_state.received
-            else 0
-        )
+        return stream_state.index.require_offset(stream_state.received) if stream_state and stream_state.received else 0
 
     parents = sorted(tree.find_domains_represented_by(identity.controller))
     children = (domain for parent in parents for domain in tree.list_children(parent))
     records = {
-        domain: record
-        for domain in children
-        if (record := unfinished_recovery_record(state, domain)) is not None
+        domain: record for domain in children if (record := unfinished_recovery_record(state, domain)) is not None
     }
     for domain in sorted(records, key=last_write_offset):
         record, scope = records[domain], _build_scope(state, identity, tree.records[domain])
@@ -379,15 +346,11 @@ def _children_awaiting_target(
             yield tree.records[domain], record
 
 
-def _write_catch_up_target(
-    proposal: Proposal, child: AuthorityRecord, record: LogRolledBack
-) -> None:
+def _write_catch_up_target(proposal: Proposal, child: AuthorityRecord, record: LogRolledBack) -> None:
     """Proposes a catch-up target: the stream positions that a restored child must reach to finish its recovery."""
     state, key = proposal.state, _get_target_key(child.domain)
     # Supersede only our own values. A value written by the child could carry an arbitrarily large causal context.
-    own_writes = tuple(
-        write for write in state.siblings(key) if write.origin.controller == state.controller
-    )
+    own_writes = tuple(write for write in state.siblings(key) if write.origin.controller == state.controller)
     principal, context = f"controller:{state.controller}", context_after(own_writes)
     target = _build_catch_up_target(state, proposal.identity, child, record)
     try:
@@ -408,25 +371,17 @@ def _build_catch_up_target(
     tree = state.authority
     scope = _build_scope(state, parent, child)
     descendants = {
-        (descendant.controller, descendant.domain)
-        for descendant in descendant_controllers(tree, child.domain)
+        (descendant.controller, descendant.domain) for descendant in descendant_controllers(tree, child.domain)
     }
     target = CatchUpTarget(incarnation=record.incarnation)
     target.time.FromMilliseconds(record.time.ToMilliseconds())
     writers: dict[Origin, CatchUpTarget.WriterPositions] = {}
     for stream, stream_state in scope.get_shared_streams().items():
         is_own_domain = (stream.origin.controller, stream.domain) in descendants
-        if (
-            stream.lane is Lane.CONTROL
-            and stream_state.applied
-            and not is_own_domain
-            and scope.is_sent(stream)
-        ):
+        if stream.lane is Lane.CONTROL and stream_state.applied and not is_own_domain and scope.is_sent(stream):
             origin = stream.origin
             if origin not in writers:
-                writers[origin] = target.writers.add(
-                    controller=origin.controller, incarnation=origin.incarnation
-                )
+                writers[origin] = target.writers.add(controller=origin.controller, incarnation=origin.incarnation)
             writers[origin].domains.append(stream.domain)
             writers[origin].sequences.append(stream_state.applied)
     return target

@@ -18,17 +18,13 @@ from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.v1 import rotation_pb2
 
 
-def has_used_keys(
-    proposal: Proposal, domain: str, signing_key: bytes, ca: x509.Certificate | None
-) -> bool:
+def has_used_keys(proposal: Proposal, domain: str, signing_key: bytes, ca: x509.Certificate | None) -> bool:
     """Returns whether the controller of `domain` has had this signing key or CA key before."""
     state, trust = proposal.state, read_domain_trust(proposal, domain)
-    old_cas = (
-        (*map(compute_certificate_key_hash, trust.certificates), *trust.withdrawn) if trust else ()
+    old_cas = (*map(compute_certificate_key_hash, trust.certificates), *trust.withdrawn) if trust else ()
+    return state.keys.has_key(state.authority.records[domain].controller, compute_key_id(signing_key)) or (
+        ca is not None and compute_certificate_key_hash(ca) in old_cas
     )
-    return state.keys.has_key(
-        state.authority.records[domain].controller, compute_key_id(signing_key)
-    ) or (ca is not None and compute_certificate_key_hash(ca) in old_cas)
 
 
 def write_replacement(
@@ -50,24 +46,18 @@ def write_replacement(
     revocation = decide_revocation(
         state, controller, domain, reason, is_recovering=is_recovering(state, proposal.identity)
     )
-    grant = build_key_grant(
-        state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True
-    )
+    grant = build_key_grant(state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
     write(domain, f"controllers/{controller}", STREAM_SEALED, revocation)
     write(domain, f"controllers/{controller}", KEY_GRANT, grant)
     if ca is not None:
-        trust = read_domain_trust(proposal, domain) or DomainTrust.parse(
-            CertificateAuthority(domain=domain)
-        )
+        trust = read_domain_trust(proposal, domain) or DomainTrust.parse(CertificateAuthority(domain=domain))
         ca_record = replace_cas(trust, ca, rotation_id, proposal.wall_ms)
         ca_record.replacement_incarnation = proposal.identity.origin.incarnation
         write(*trust_key(domain), ca_record)
 
 
-def replace_cas(
-    trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int
-) -> CertificateAuthority:
+def replace_cas(trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int) -> CertificateAuthority:
     """Builds a CA record that looks like a finished rotation to `ca`, which nodes and children already handle."""
     ca_record = deepcopy(trust.fact)
     ca_record.certificates[:] = [to_der(ca)]
@@ -79,8 +69,6 @@ def replace_cas(
             withdrawal.withdraw_time.FromMilliseconds(now_ms)
     del ca_record.withdrawn[:-MAX_WITHDRAWN]
     finished = rotation_pb2.ROTATION_PHASE_FINISHED
-    ca_record.rotation.CopyFrom(
-        rotation_pb2.RotationState(id=rotation_id, phase=finished, signed=True)
-    )
+    ca_record.rotation.CopyFrom(rotation_pb2.RotationState(id=rotation_id, phase=finished, signed=True))
     ca_record.rotation.start_time.FromMilliseconds(now_ms)
     return ca_record

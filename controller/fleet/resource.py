@@ -59,14 +59,8 @@ class ResourceKind(Generic[M]):
     def parse_name(self, name: str) -> tuple[str, str]:
         """Parses a resource name into (domain, subject). Raises `InvalidWrite` if the name is malformed."""
         parts = name.split("/")
-        if (
-            len(parts) != 4
-            or parts[::2] != ["domains", self.collection]
-            or not all(map(is_valid_id, parts[1::2]))
-        ):
-            raise self.build_invalid_name_error(
-                name, f"domains/{{domain}}/{self.collection}/{{id}}"
-            )
+        if len(parts) != 4 or parts[::2] != ["domains", self.collection] or not all(map(is_valid_id, parts[1::2])):
+            raise self.build_invalid_name_error(name, f"domains/{{domain}}/{self.collection}/{{id}}")
         return parts[1], self.subject(parts[3])
 
     def build_invalid_name_error(self, name: str, form: str) -> InvalidWrite:
@@ -80,9 +74,7 @@ class ResourceKind(Generic[M]):
 
     def etag(self, state_view: StateView, domain: str, subject: str) -> str:
         """Returns the resource's etag, which changes with every write."""
-        return compute_resource_etag(
-            state_view, get_siblings_by_key(state_view, domain, subject, self.aspects)
-        )
+        return compute_resource_etag(state_view, get_siblings_by_key(state_view, domain, subject, self.aspects))
 
     def keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the state keys under which a resource is stored."""
@@ -125,9 +117,7 @@ class ResourceKind(Generic[M]):
                 field_values["spec"] = body
             else:
                 field_values |= {field.name: value for field, value in body.ListFields()}
-        return self.message(
-            **{name: value for name, value in field_values.items() if name in fields}
-        )
+        return self.message(**{name: value for name, value in field_values.items() if name in fields})
 
     def require(self, state_view: StateView, domain: str, subject: str) -> M:
         """Returns the resource, or raises `NotFound` if it does not exist."""
@@ -149,9 +139,7 @@ class ResourceKind(Generic[M]):
     def list_names(self, state: FederationState, domains: Iterable[str]) -> list[str]:
         """Returns the sorted names of all resources of this kind in `domains`, including deleted resources."""
         return sorted(
-            self.name(domain, subject)
-            for domain in domains
-            for subject in state.iter_subjects(domain, self.collection)
+            self.name(domain, subject) for domain in domains for subject in state.iter_subjects(domain, self.collection)
         )
 
 

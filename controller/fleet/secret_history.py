@@ -11,11 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cache, partial
 
-from controller.fleet.declared_secrets import (
-    iter_spec_secrets,
-    iter_subject_secrets,
-    list_secret_holders,
-)
+from controller.fleet.declared_secrets import iter_spec_secrets, iter_subject_secrets, list_secret_holders
 from controller.fleet.secret_keys import compute_revocation_digest, find_unexposed_key_names
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.twin.node import find_node
@@ -38,12 +34,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import CommandFact, SecretsAdded
-from souverix.trust.secret_values import (
-    PREFIX,
-    compute_secret_id,
-    parse_key_domain,
-    parse_key_name,
-)
+from souverix.trust.secret_values import PREFIX, compute_secret_id, parse_key_domain, parse_key_name
 from souverix.v1.job_pb2 import JobSpec
 from souverix.v1.node_pb2 import DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
@@ -73,9 +64,7 @@ _Value = tuple[str, str, str]
 _Holder = PolicySpec | DesiredState | JobSpec | CommandFact
 
 
-def build_secrets_record(
-    key: Key, old: _Holder | None, new: _Holder | None
-) -> tuple[str, SecretsAdded] | None:
+def build_secrets_record(key: Key, old: _Holder | None, new: _Holder | None) -> tuple[str, SecretsAdded] | None:
     """Returns the subject and body of the record for a change of `key`, or None if it adds no domain secret."""
     values = _find_values(new)
     if not values or not (added_values := values - _find_values(old)):
@@ -120,9 +109,7 @@ class SecretScan:
         """
         state = self._state
         for owner in (domain, *self._retired_domains[domain]):
-            recorded: dict[str, set[_Value]] = {
-                subject: set() for subject in list_secret_holders(state, owner)
-            }
+            recorded: dict[str, set[_Value]] = {subject: set() for subject in list_secret_holders(state, owner)}
             for subject in state.iter_subjects(owner, "secrets"):
                 for write in StateScan(state).siblings(Key(owner, subject, SECRETS_ADDED)):
                     record = write.body()
@@ -167,9 +154,7 @@ class SecretScan:
         if subject.startswith("nodes/"):
             node = find_node(state_view, subject, domain)
             if node is not None and node.placement.domain in state.authority.records:
-                values = _find_values(
-                    DESIRED_STATE.read(state_view, node.placement.domain, subject)
-                )
+                values = _find_values(DESIRED_STATE.read(state_view, node.placement.domain, subject))
                 # The secrets that a node received after a move belong to its new domain.
                 return values if node.placement.domain == domain else values & recorded
         elif subject.startswith(("policies/", "jobs/")) and domain in state.authority.records:

@@ -36,10 +36,7 @@ def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
         record.controller: count
         for record in records
         if record.controller
-        and (
-            count := restrictions.count_revoked_generations(record.controller)
-            + (record.domain in tree.retired)
-        )
+        and (count := restrictions.count_revoked_generations(record.controller) + (record.domain in tree.retired))
     }
 
 

@@ -125,11 +125,7 @@ def find_node_placement(
         domains = (*domains, within)
     for chain in find_placement_chains(state, state_view, subject, domains, within):
         if not lived_in or lived_in in chain.domains:
-            return (
-                NodePlacement(chain.home_domain, chain.epoch, chain.claims > 1)
-                if chain.home_domain
-                else None
-            )
+            return NodePlacement(chain.home_domain, chain.epoch, chain.claims > 1) if chain.home_domain else None
     return None
 
 
@@ -149,9 +145,7 @@ def get_resource_name(domain: str, subject: str) -> str:
 def exists(state_view: StateView, domain: str, subject: str) -> bool:
     """Returns whether a subject exists in a domain. Always false if the domain is retired."""
     winner = state_view.winner(as_key((domain, subject, EXISTENCE)))
-    return (
-        winner is not None and _decode_existence(winner.raw) and not is_retired(state_view, domain)
-    )
+    return winner is not None and _decode_existence(winner.raw) and not is_retired(state_view, domain)
 
 
 def is_retired(state_view: StateView, domain: str) -> bool:
@@ -198,9 +192,7 @@ def compute_resource_etag(state_view: StateView, values: Sequence[tuple[Key, Sib
         parts.append(aspect)
         if siblings:
             parts.extend(sorted(map(_get_event_id, siblings)))
-            parts.append(
-                _get_event_id(pick_winner(key, siblings, committed_state(state_view).rank))
-            )
+            parts.append(_get_event_id(pick_winner(key, siblings, committed_state(state_view).rank)))
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
@@ -209,23 +201,15 @@ def _get_event_id(write: Write) -> str:
     return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
-def find_conflicted_aspects(
-    state_view: StateView, values: Sequence[tuple[Key, Siblings]]
-) -> list[str]:
+def find_conflicted_aspects(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
     """Returns the aspects that have conflicting values."""
     rank = committed_state(state_view).rank
-    return [
-        key.aspect
-        for key, siblings in values
-        if len(siblings) > 1 and conflicting_writes(key, siblings, rank)
-    ]
+    return [key.aspect for key, siblings in values if len(siblings) > 1 and conflicting_writes(key, siblings, rank)]
 
 
 def is_unconfirmed(state_view: StateView, domain: str, write: Write) -> bool:
     """Returns whether a write was made on behalf of the master-of-record and still awaits its confirmation."""
-    return write.unconfirmed and not committed_state(state_view).confirmations.is_confirmed(
-        domain, write
-    )
+    return write.unconfirmed and not committed_state(state_view).confirmations.is_confirmed(domain, write)
 
 
 def select_winners(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> Winners:
@@ -260,9 +244,7 @@ def get_field_or_effective_ms(state_view: StateView, key: Key, write: Write, fie
 
 def arrived_ms(state_view: StateView, key: Key, write: Write) -> int | None:
     """Returns when a write was committed locally, in milliseconds since the epoch, or None if it is uncommitted."""
-    stream_state = committed_state(state_view).streams.get(
-        get_own_stream(key.domain, write.origin, key.aspect)
-    )
+    stream_state = committed_state(state_view).streams.get(get_own_stream(key.domain, write.origin, key.aspect))
     return stream_state.index.commit_time_ms(write.sequence) if stream_state is not None else None
 
 

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.fleet.drift_waivers import (
-    CONFIGURATION_FIELD,
-    POLICY_FIELD,
-    UPDATER_FIELD,
-    VERSION_FIELD,
-)
+from controller.fleet.drift_waivers import CONFIGURATION_FIELD, POLICY_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.supply.config_files import FILES_FIELD
 from controller.fleet.twin.compliance import find_field_sources, is_policy
 from controller.fleet.twin.drift import NodeDrift
@@ -39,21 +34,13 @@ def pending_updates(drift: NodeDrift) -> PendingUpdates:
     fields = {difference.governed for difference in drift.objects}
     fields.update(field for field in desired_state.contributions if str(field) in pending_fields)
     versions = {component for name, component in fields if name in (VERSION_FIELD, UPDATER_FIELD)}
-    configurations = {
-        component_name
-        for name, component_name in fields
-        if name in (CONFIGURATION_FIELD, FILES_FIELD)
-    }
+    configurations = {component_name for name, component_name in fields if name in (CONFIGURATION_FIELD, FILES_FIELD)}
     declared_fields = fields & desired_state.contributions.keys()
     # A node reports no policy until it has applied one, and also after a rollback. The policy then counts as pending if
     # any of its values is pending.
     is_policy_pending = POLICY_FIELD in pending_fields or (
         not drift.policy.actual_policy
-        and any(
-            is_policy(source)
-            for field in declared_fields
-            for source in find_field_sources(desired_state, field)
-        )
+        and any(is_policy(source) for field in declared_fields for source in find_field_sources(desired_state, field))
     )
     policy_count = int(is_policy_pending and bool(drift.policy.policy))
     return PendingUpdates(len(versions), len(configurations), policy_count)

@@ -92,16 +92,13 @@ class DomainTrust:
         """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
             compute_certificate_key_hash(certificate): WithdrawnCa(
-                certificate,
-                optional_ms(entry, "withdraw_time"),
-                optional_ms(entry, "compromise_time"),
+                certificate, optional_ms(entry, "withdraw_time"), optional_ms(entry, "compromise_time")
             )
             for entry in fact.withdrawn[-MAX_WITHDRAWN:]
             for certificate in _parse_certificates([entry.certificate], fact.domain)
         }
         certificates, roots = (
-            tuple(_parse_certificates(encoded, fact.domain))
-            for encoded in (fact.certificates, fact.roots)
+            tuple(_parse_certificates(encoded, fact.domain)) for encoded in (fact.certificates, fact.roots)
         )
         return cls(fact, certificates, roots, withdrawn)
 
@@ -188,8 +185,7 @@ def _get_replacement_order(write: Write[facts_pb2.CertificateAuthority]) -> tupl
 def trust_on_path(state_view: StateView, domain: str) -> list[DomainTrust]:
     """Returns the known CA records of a domain and its ancestors, from the root down."""
     records = (
-        read_domain_trust(state_view, ancestor)
-        for ancestor in get_authority_table(state_view).get_path(domain) or ()
+        read_domain_trust(state_view, ancestor) for ancestor in get_authority_table(state_view).get_path(domain) or ()
     )
     return [trust for trust in records if trust is not None]
 
@@ -207,9 +203,7 @@ def read_root_trust(state_view: StateView, domain: str) -> DomainTrust | None:
 
 
 def resolve_issuer_chain(
-    state_view: StateView,
-    certificate: x509.Certificate,
-    known_certificates: Sequence[x509.Certificate],
+    state_view: StateView, certificate: x509.Certificate, known_certificates: Sequence[x509.Certificate]
 ) -> tuple[x509.Certificate, ...]:
     """Returns a certificate's issuer chain, as far as it can be built from the CA records and `known_certificates`.
 
@@ -248,9 +242,7 @@ def withdraw_compromised(
     del record.withdrawn[:-MAX_WITHDRAWN]
 
 
-def build_revoked_record(
-    trust: DomainTrust, compromised_ms: int, now_ms: int
-) -> facts_pb2.CertificateAuthority:
+def build_revoked_record(trust: DomainTrust, compromised_ms: int, now_ms: int) -> facts_pb2.CertificateAuthority:
     """Builds the CA record of a revoked controller's domain, in which all CAs are compromised since `compromised_ms`.
 
     A rotation in progress ends, because its next key is on the revoked host too, and must not be signed.

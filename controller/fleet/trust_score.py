@@ -19,19 +19,11 @@ from controller.fleet.enrollment.hardware import expects_tpms, get_current_tpm_e
 from controller.fleet.enrollment.trust_chain import get_latest_bound_quote
 from controller.fleet.held_reports import find_latest_report
 from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
-from controller.fleet.revocation.nodes import (
-    get_node_certificate_issuer,
-    is_issuer_revoked,
-    is_node_revoked,
-)
+from controller.fleet.revocation.nodes import get_node_certificate_issuer, is_issuer_revoked, is_node_revoked
 from controller.fleet.state_view import Bodies, StateView, get_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware, has_serial_vanished
-from controller.fleet.supply.installed import (
-    InstalledComponent,
-    list_installed_components,
-    verify_component,
-)
+from controller.fleet.supply.installed import InstalledComponent, list_installed_components, verify_component
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import (
@@ -66,9 +58,7 @@ class TrustConcern(enum.Enum):
     ISOLATED = 0.0, "the node is quarantined, retired, or undergoing emergency decommissioning"
     AGENT_REJECTED = (
         0.25,
-        (
-            "an agent claiming to be this node was rejected (duplicate agent, wrong key or altered backlog)"
-        ),
+        ("an agent claiming to be this node was rejected (duplicate agent, wrong key or altered backlog)"),
     )
     HARDWARE_MISMATCH = 0.25, "the reported hardware does not match the expected hardware"
     SERIAL_VANISHED = 0.25, "the node has stopped reporting its serial number"
@@ -86,10 +76,7 @@ class TrustConcern(enum.Enum):
     HARDWARE_UNKNOWN = 0.75, "no serial number has been received from the node"
     NOT_CURRENT = 0.75, "the node or its controller is disconnected or not in sync"
     KEYS_IN_FILES = 0.75, "the node stores its keys in files, although its domain uses TPMs"
-    TPM_UNPROVED = (
-        0.75,
-        "the TPM is not registered, certified by a trusted manufacturer, or approved by an operator",
-    )
+    TPM_UNPROVED = (0.75, "the TPM is not registered, certified by a trusted manufacturer, or approved by an operator")
     BOOT_UNPROVED = 0.9, "the node's boot has not been verified by its TPM"
 
     def __init__(self, limit: float, text: str) -> None:
@@ -99,9 +86,7 @@ class TrustConcern(enum.Enum):
 
 #: The concerns for a node with no data at all.
 _NOTHING_KNOWN: Final = (
-    TrustConcern.NOT_ATTESTED.bit
-    | TrustConcern.NOT_REPORTED.bit
-    | TrustConcern.HARDWARE_UNKNOWN.bit
+    TrustConcern.NOT_ATTESTED.bit | TrustConcern.NOT_REPORTED.bit | TrustConcern.HARDWARE_UNKNOWN.bit
 )
 
 _HARDWARE_CONCERNS: Final = {
@@ -137,9 +122,7 @@ class TrustEvidence(NamedTuple):
     key_storage: supply_chain_pb2.KeyStorage
 
 
-def trust_evidence(
-    state_view: StateView, domain: str, subject: str, bodies: Bodies
-) -> TrustEvidence:
+def trust_evidence(state_view: StateView, domain: str, subject: str, bodies: Bodies) -> TrustEvidence:
     """Collects a node's trust evidence. `bodies` contains the node's values for `TRUST_ASPECTS`, where they exist."""
     inventory, incident = bodies.get(INVENTORY), bodies.get(RECONNECT_INCIDENT)
     concerns, attestation_old_ms = TrustConcern.HARDWARE_UNKNOWN.bit, 0
@@ -147,19 +130,13 @@ def trust_evidence(
         spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
         concerns = _HARDWARE_CONCERNS.get(check_hardware(spec, inventory).state, 0)
         if has_serial_vanished(spec, inventory):
-            concerns = (
-                concerns & ~TrustConcern.HARDWARE_UNKNOWN.bit | TrustConcern.SERIAL_VANISHED.bit
-            )
+            concerns = concerns & ~TrustConcern.HARDWARE_UNKNOWN.bit | TrustConcern.SERIAL_VANISHED.bit
     if (attestation := bodies.get(ATTESTATION)) is None:
         concerns |= TrustConcern.NOT_ATTESTED.bit
     elif get_recorded_integrity(attestation) is Integrity.VERIFIED:
         verified_ms = attestation.last_verified_time.ToMilliseconds()
         attestation_old_ms = max(
-            1,
-            verified_ms
-            + int(
-                OLD_ATTESTATION_FRACTION * (attestation.expire_time.ToMilliseconds() - verified_ms)
-            ),
+            1, verified_ms + int(OLD_ATTESTATION_FRACTION * (attestation.expire_time.ToMilliseconds() - verified_ms))
         )
     elif get_recorded_integrity(attestation) is Integrity.FAILED:
         concerns |= TrustConcern.ATTESTATION_FAILED.bit
@@ -210,9 +187,7 @@ class ConcernEvaluator:
         )
         self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, state_view))
 
-    def software_concerns(
-        self, domain: str, installed_components: tuple[InstalledComponent, ...]
-    ) -> int:
+    def software_concerns(self, domain: str, installed_components: tuple[InstalledComponent, ...]) -> int:
         """Returns the `TrustConcern` bitmask for a node's installed components."""
         return sum(
             {
@@ -232,9 +207,7 @@ class ConcernEvaluator:
         """
         return TrustConcern.KEYS_IN_FILES.bit * expects_tpms(self._state_view, domain)
 
-    def add_age_concerns(
-        self, concerns: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any
-    ) -> Any:
+    def add_age_concerns(self, concerns: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any) -> Any:
         """Returns `concerns` with the time-dependent concerns added.
 
         Each argument is a number for one node or an array for many. Times are in milliseconds since the epoch.
@@ -253,8 +226,7 @@ class ConcernEvaluator:
             | TrustConcern.ATTESTATION_OLD.bit * is_old
             | TrustConcern.ATTESTATION_INVALID.bit * (is_verified & (attested_until_ms <= now_ms))
             | TrustConcern.NOT_CURRENT.bit * (has_reported & (known_until_ms < now_ms))
-            | TrustConcern.UNHEARD.bit
-            * (has_reported & (known_until_ms < now_ms - UNHEARD_AFTER_MS))
+            | TrustConcern.UNHEARD.bit * (has_reported & (known_until_ms < now_ms - UNHEARD_AFTER_MS))
         )
 
 
@@ -262,9 +234,7 @@ def compute_trust_score(concern_bits: int) -> float:
     """Returns the score for a bitmask of concerns, from 0 to 1, or `NO_SCORE` if there is no data."""
     if concern_bits == _NOTHING_KNOWN:
         return NO_SCORE
-    return min(
-        (concern.limit for concern in TrustConcern if concern.bit & concern_bits), default=1.0
-    )
+    return min((concern.limit for concern in TrustConcern if concern.bit & concern_bits), default=1.0)
 
 
 @functools.lru_cache(maxsize=256)
@@ -293,16 +263,12 @@ def fill_trust(node: node_pb2.Node, state_view: StateView, freshness: Freshness)
     concerns |= evaluator.issuer_concerns(issuer)
     if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
         concerns |= evaluator.get_key_file_concerns(node.domain)
-    concerns |= evaluator.software_concerns(
-        node.domain, list_installed_components(node.actual_state)
-    )
+    concerns |= evaluator.software_concerns(node.domain, list_installed_components(node.actual_state))
     key = Key(node.domain, node.name, ACTUAL_STATE)
     report = find_latest_report(state_view, node.domain, node.name)
     report_ms = get_effective_ms(state_view, key, report) if report else 0
     known_until_ms = get_reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
     node.trust.MergeFrom(
-        build_trust_message(
-            evaluator.add_age_concerns(concerns, attestation_old_ms, expire_ms, known_until_ms)
-        )
+        build_trust_message(evaluator.add_age_concerns(concerns, attestation_old_ms, expire_ms, known_until_ms))
     )

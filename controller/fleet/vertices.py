@@ -75,14 +75,6 @@ def parse_vertex_id(vertex: str) -> str:
 
 def edge_endpoints(spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
     """Returns the source and target vertices of a declared edge."""
-    start = (
-        make_vertex_name(NODES, spec.from_node)
-        if spec.from_node
-        else make_vertex_name(DOMAINS, spec.from_domain)
-    )
-    end = (
-        make_vertex_name(NODES, spec.to_node)
-        if spec.to_node
-        else make_vertex_name(DOMAINS, spec.to_domain)
-    )
+    start = make_vertex_name(NODES, spec.from_node) if spec.from_node else make_vertex_name(DOMAINS, spec.from_domain)
+    end = make_vertex_name(NODES, spec.to_node) if spec.to_node else make_vertex_name(DOMAINS, spec.to_domain)
     return start, end

@@ -62,9 +62,7 @@ Try these in another terminal:
 Press Ctrl-C to stop."""
 
 
-@click.command(
-    "dev", cls=StrictCommand, short_help="Run a temporary controller and node to try out Souverix."
-)
+@click.command("dev", cls=StrictCommand, short_help="Run a temporary controller and node to try out Souverix.")
 @option("--port PORT", f"API port on {HOST}.", type=click.IntRange(1, 65535), default=7400)
 def dev_command(port: int) -> None:
     """Run a temporary controller with this host as its node, and the console if it is installed.
@@ -107,16 +105,12 @@ async def _run(directory: Path, address: str) -> None:
         async def start(name: str, *command: str) -> _ChildProcess:
             return await stack.enter_async_context(_run_process(name, command, directory))
 
-        controller = await start(
-            "controller", *controller_command, "run", "--config=controller.toml"
-        )
+        controller = await start("controller", *controller_command, "run", "--config=controller.toml")
         console = await start("console", *cli_command, "console", f"--server={address}")
         # A node that starts before the controller would back off before its next attempt.
         await first_done(controller.fail_on_exit(), _wait_for_nodes(address, 0))
         node = await start("node", *node_command, "run", "--config=node.toml")
-        await first_done(
-            controller.fail_on_exit(), node.fail_on_exit(), _wait_for_nodes(address, 1)
-        )
+        await first_done(controller.fail_on_exit(), node.fail_on_exit(), _wait_for_nodes(address, 1))
         variables = " ".join(sorted(filter(_is_client_variable, os.environ)))
         click.echo(
             _READY_BANNER.format(
@@ -164,11 +158,7 @@ def _write_configs(directory: Path, address: str) -> None:
         "controller": {"id": controller_id, "domain": DOMAIN, "data_dir": "controller"},
         "listen": {"address": address},
         "log": {"kind": "sqlite"},
-        "trust": {
-            "root_public_key": root.public_key.hex(),
-            "signing_key": "signing-key.pem",
-            "genesis": "genesis.bin",
-        },
+        "trust": {"root_public_key": root.public_key.hex(), "signing_key": "signing-key.pem", "genesis": "genesis.bin"},
         "agents": {"enrollment": "open"},
     }
     node = {
@@ -209,9 +199,7 @@ class _ChildProcess:
 
     async def fail_on_exit(self) -> None:
         exit_code = await self.process.wait()
-        raise click.ClickException(
-            f"the {self.name} exited with status {exit_code}:\n{self.log_tail()}"
-        )
+        raise click.ClickException(f"the {self.name} exited with status {exit_code}:\n{self.log_tail()}")
 
     async def first_line(self) -> str:
         """Returns the first line of standard output, or an empty string if the process exits without any output."""
@@ -223,9 +211,7 @@ class _ChildProcess:
 
 
 @contextlib.asynccontextmanager
-async def _run_process(
-    name: str, command: tuple[str, ...], directory: Path
-) -> AsyncIterator[_ChildProcess]:
+async def _run_process(name: str, command: tuple[str, ...], directory: Path) -> AsyncIterator[_ChildProcess]:
     """Runs a process for the duration of the block. No graceful shutdown is needed, because its data is temporary."""
     log_path = directory / f"{name}.log"
     with log_path.open("wb") as log:

@@ -33,25 +33,16 @@ _PATH = click.Path(path_type=Path)
 
 
 @click.command(
-    "genesis",
-    cls=StrictCommand,
-    short_help="Grant the root controller's signing key with the offline root key.",
+    "genesis", cls=StrictCommand, short_help="Grant the root controller's signing key with the offline root key."
 )
-@click.option(
-    "--root-key",
-    metavar="PATH",
-    required=True,
-    help="PEM file or PKCS#11 URI of the federation's root key.",
-)
+@click.option("--root-key", metavar="PATH", required=True, help="PEM file or PKCS#11 URI of the federation's root key.")
 @click.option(
     "--passphrase-file",
     metavar="FILE",
     type=click.File("rb"),
     help="File containing the root key's passphrase. Default: prompt for it.",
 )
-@click.option(
-    "--key", type=_PATH, help="PEM file containing the root controller's first signing key."
-)
+@click.option("--key", type=_PATH, help="PEM file containing the root controller's first signing key.")
 @click.option("--controller", help="ID of the root controller. Required with --key.")
 @click.option("--domain", default="global", show_default=True, help="ID of the root domain.")
 @click.option(
@@ -62,9 +53,7 @@ _PATH = click.Path(path_type=Path)
 )
 @click.option("--previous", type=_PATH, help="The latest genesis record. Required with --grant.")
 @click.option("--chain", type=_PATH, help="The root key chain, if the root key has been rotated.")
-@click.option(
-    "--out", type=_PATH, required=True, help="File to write. Only --previous can be overwritten."
-)
+@click.option("--out", type=_PATH, required=True, help="File to write. Only --previous can be overwritten.")
 def genesis_command(
     root_key: str,
     passphrase_file: BinaryIO | None,
@@ -89,9 +78,7 @@ def genesis_command(
         elif grant and previous and not key:
             genesis = _grant_next_key(root, grant, previous, chain)
         else:
-            raise click.UsageError(
-                "specify either --key and --controller, or --grant and --previous"
-            )
+            raise click.UsageError("specify either --key and --controller, or --grant and --previous")
         write_durably(out, genesis.SerializeToString(), replace=out == previous)
     except (OSError, TrustError, InvalidField, InvalidRootChain, InvalidRootFile) as error:
         raise click.ClickException(f"{error}; nothing was changed") from error
@@ -114,9 +101,7 @@ def load_root_key(argument: str, passphrase: bytes | None = None) -> Ed25519Sign
     return Ed25519Signer(read_signing_key(data, passphrase))
 
 
-def _grant_next_key(
-    root: Ed25519Signer, public_key: bytes, previous_file: Path, chain_file: Path | None
-) -> Genesis:
+def _grant_next_key(root: Ed25519Signer, public_key: bytes, previous_file: Path, chain_file: Path | None) -> Genesis:
     check_public_key("--grant", public_key)
     previous = read_genesis(read_bounded(previous_file, MAX_GENESIS_BYTES))
     successions = previous.successions
@@ -127,6 +112,4 @@ def _grant_next_key(
         raise InvalidRootFile(
             f"--root-key is not the current root key of {previous_file}; after a rotation, pass --chain"
         )
-    return create_later_genesis(
-        root, public_key, [previous], wall_clock_ms(), successions, revokes_former_keys=False
-    )
+    return create_later_genesis(root, public_key, [previous], wall_clock_ms(), successions, revokes_former_keys=False)

@@ -42,9 +42,7 @@ from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots, call_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_systemd_managed, start_service
 from souverix.join.token import Token
-from souverix.pkcs11.keys import (
-    ensure_ca_key,
-)
+from souverix.pkcs11.keys import ensure_ca_key
 from souverix.pkcs11.options import new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import is_host, is_ip_address, is_loopback, join_host_port
@@ -109,9 +107,7 @@ encrypt_to = {backup_key}
 
 def _validate_host(_context: object, _option: object, host: str) -> str:
     if not is_host(host):
-        raise click.BadParameter(
-            f"{host!r} is not a DNS name or IP address that other hosts can connect to"
-        )
+        raise click.BadParameter(f"{host!r} is not a DNS name or IP address that other hosts can connect to")
     return host
 
 
@@ -127,22 +123,14 @@ installation_options = combined(
         required=True,
         callback=_validate_host,
     ),
+    option("--port PORT", "Port for agents, users and other controllers.", type=_PORT, default=7443),
+    option("--enrollment-port PORT", "Port for enrollment with a join token.", type=_PORT, default=7444),
     option(
-        "--port PORT", "Port for agents, users and other controllers.", type=_PORT, default=7443
-    ),
-    option(
-        "--enrollment-port PORT", "Port for enrollment with a join token.", type=_PORT, default=7444
-    ),
-    option(
-        "--config-dir DIR",
-        "Directory for the configuration file.",
-        type=_DIRECTORY,
-        default=str(SETTINGS_DIRECTORY),
+        "--config-dir DIR", "Directory for the configuration file.", type=_DIRECTORY, default=str(SETTINGS_DIRECTORY)
     ),
     option(
         "--data-root DIR",
-        "Base directory for the event log and keys, which are stored in a subdirectory named after "
-        "the domain.",
+        "Base directory for the event log and keys, which are stored in a subdirectory named after the domain.",
         type=_DIRECTORY,
         default=str(DATA_ROOT),
     ),
@@ -258,9 +246,7 @@ class Installation:
             raise click.ClickException(f"{self.config_file} already exists; nothing was changed")
         has_run = (self.data_dir / WITNESS_FILE).exists()
         if has_run or (any(self.data_dir.glob("*")) and not self.staging_dir.exists()):
-            raise click.ClickException(
-                f"{self.data_dir} already contains controller data; nothing was changed"
-            )
+            raise click.ClickException(f"{self.data_dir} already contains controller data; nothing was changed")
 
     def create_directories(self) -> None:
         """Creates the directories. Call `check_host` first."""
@@ -274,9 +260,7 @@ class Installation:
     def record_token(self, token: Token) -> None:
         """Stores the join token's digest, so that `was_joined_with` can recognize a rerun of the same command."""
         with as_service_user():
-            write_file(
-                self.data_dir / _TOKEN_DIGEST_FILE, _compute_token_digest(token), private=True
-            )
+            write_file(self.data_dir / _TOKEN_DIGEST_FILE, _compute_token_digest(token), private=True)
 
     def was_joined_with(self, token: Token) -> bool:
         """Returns whether this host was installed with `token`."""
@@ -291,9 +275,7 @@ class Installation:
         with as_service_user():
             return ensure_ca_key(self.ca_key)
 
-    def write_keys(
-        self, signer: Ed25519Signer, ca: IssuingCa, roots: Sequence[x509.Certificate]
-    ) -> None:
+    def write_keys(self, signer: Ed25519Signer, ca: IssuingCa, roots: Sequence[x509.Certificate]) -> None:
         """Creates the key store with the signing key, the CA, the trusted roots and a new replica certificate."""
         with as_service_user():
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
@@ -318,9 +300,7 @@ class Installation:
         path.chmod(0o644)
         return str(path)
 
-    def write_config(
-        self, backup_key: str, log: Mapping[str, Any], sections: Mapping[str, Mapping[str, Any]]
-    ) -> None:
+    def write_config(self, backup_key: str, log: Mapping[str, Any], sections: Mapping[str, Mapping[str, Any]]) -> None:
         """Writes the configuration file from the template plus `sections`. This must be the last file written."""
         values = {
             "id": get_controller_id_for_domain(self.domain),
@@ -369,9 +349,7 @@ class Installation:
         self._explain_log()
         unit = f"souverix-controller@{self.domain}"
         if self.no_start or not start_service(unit, self.config_file):
-            print_status(
-                f"start the controller with: souverix-controller run --config {self.config_file}"
-            )
+            print_status(f"start the controller with: souverix-controller run --config {self.config_file}")
             return False
         try:
             asyncio.run(self._wait_until_ready())
@@ -386,9 +364,7 @@ class Installation:
         """Tells the operator about the managed etcd, and about an unused system etcd service."""
         log = load_config(self.config_file).log
         if log.is_supervised_etcd:
-            print_status(
-                f"the event log is stored in etcd: the controller supervises {log.etcd_binary}"
-            )
+            print_status(f"the event log is stored in etcd: the controller supervises {log.etcd_binary}")
         if not log.endpoints and DEBIAN_ETCD_SERVICE.exists():
             print_status(
                 "this controller does not use the system's etcd.service. If nothing else uses it, "
@@ -441,9 +417,7 @@ def grant_service_read_access(file: Path, user_id: int | None) -> None:
     file.chmod(0o640)
 
 
-def write_to_config_dir(
-    file: ReferencedFile, data: bytes, config_dir: Path, user_id: int | None
-) -> bool:
+def write_to_config_dir(file: ReferencedFile, data: bytes, config_dir: Path, user_id: int | None) -> bool:
     """Creates a file for the service in the configuration directory, if its untrusted path is safe for root to write.
 
     Args:
@@ -522,9 +496,7 @@ def _format_toml_value(value: object) -> str:
 
 
 def _format_toml_lines(settings: Mapping[str, Any]) -> str:
-    return "".join(
-        f"{name} = {_format_toml_value(value)}\n" for name, value in settings.items() if value
-    )
+    return "".join(f"{name} = {_format_toml_value(value)}\n" for name, value in settings.items() if value)
 
 
 def print_status(text: str) -> None:

@@ -12,13 +12,7 @@ import click
 from controller.fleet.enrollment import tokens
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.fields import check_id
-from controller.install.host import (
-    Installation,
-    as_service_user,
-    installation_options,
-    print_status,
-    report_errors,
-)
+from controller.install.host import Installation, as_service_user, installation_options, print_status, report_errors
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
@@ -27,10 +21,7 @@ from federation.events.identifiers import get_controller_id_for_domain
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token
-from souverix.pkcs11.keys import (
-    ensure_ca_key,
-    ensure_signing_key,
-)
+from souverix.pkcs11.keys import ensure_ca_key, ensure_signing_key
 from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import join_host_port
@@ -47,11 +38,7 @@ from souverix.v1 import enrollment_pb2
 PASSPHRASE_BYTES = 24
 
 
-@click.command(
-    "init",
-    cls=StrictCommand,
-    short_help="Create a federation with its root controller on this host.",
-)
+@click.command("init", cls=StrictCommand, short_help="Create a federation with its root controller on this host.")
 @click.argument("domain")
 @option("--trust-domain NAME", "DNS name of the federation, such as fleet.example.", required=True)
 @option("--admin NAME", "Name of the first administrator, such as alice.", required=True)
@@ -63,8 +50,7 @@ PASSPHRASE_BYTES = 24
 )
 @option(
     "--passphrase-file FILE",
-    "File containing the passphrase for the root keys. Default: generate a passphrase in "
-    "--offline-dir.",
+    "File containing the passphrase for the root keys. Default: generate a passphrase in --offline-dir.",
     type=click.File("rb"),
 )
 @new_key_option("--root-ca-key", "the root CA key")
@@ -96,10 +82,7 @@ def init_command(
         log = installation.preflight()
         now, key = utc_now(), installation.ensure_pkcs11_ca_key() or new_tls_key()
         root = new_root(
-            ensure_ca_key(root_ca_key, ask_pin) if root_ca_key else new_tls_key(),
-            trust_domain,
-            domain,
-            now,
+            ensure_ca_key(root_ca_key, ask_pin) if root_ca_key else new_tls_key(), trust_domain, domain, now
         )
         _validate_controller_id(domain)
         signing_key = ensure_signing_key(root_key, ask_pin) if root_key else SigningKey.generate()
@@ -108,9 +91,7 @@ def init_command(
         certificate = root.issue_ca(key.public_key(), domain, now)
         ca = IssuingCa(key, (certificate, root.certificate))
         random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
-        passphrase = (
-            passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else random_passphrase
-        )
+        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else random_passphrase
         backup_identity, backup_key = new_key()
         offline_files = {
             "root-key.pem": to_pem(signing_key, passphrase),
@@ -143,8 +124,7 @@ def init_command(
         installation.finish()
         roots = "the root keys or their URIs" if root_key or root_ca_key else "the root keys"
         print_status(
-            f"{offline_dir.absolute()} contains {roots} and the backup decryption key; move it to "
-            "offline storage"
+            f"{offline_dir.absolute()} contains {roots} and the backup decryption key; move it to offline storage"
         )
         installation.start()
     print_status(f"{admin} can now enroll with the token: souverixctl auth join --from-file FILE")
@@ -172,9 +152,7 @@ def _write_first_token(installation: Installation, admin: str, root_fingerprint:
         create_time=timestamp(now_ms),
     )
     with as_service_user():
-        write_file(
-            installation.data_dir / tokens.FIRST_FILE, record.SerializeToString(), private=True
-        )
+        write_file(installation.data_dir / tokens.FIRST_FILE, record.SerializeToString(), private=True)
     details = join_pb2.JoinTokenDetails(
         kind=record.spec.kind,
         name=admin,

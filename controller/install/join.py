@@ -26,19 +26,9 @@ from controller.scheduling.steady_clock import utc_now
 from controller.sync.pending_grants import admit_command
 from federation.events.identifiers import get_controller_id_for_domain
 from souverix.agent.v1 import join_pb2
-from souverix.join.child import (
-    MAX_RESPONSE_BYTES,
-    format_request_file,
-    parse_grant,
-    request_child_grant,
-)
+from souverix.join.child import MAX_RESPONSE_BYTES, format_request_file, parse_grant, request_child_grant
 from souverix.join.errors import JoinRejected, JoinUnavailable
-from souverix.join.listener import (
-    PinnedRoots,
-    VerifiedController,
-    call_join_method,
-    call_token_issuer,
-)
+from souverix.join.listener import PinnedRoots, VerifiedController, call_join_method, call_token_issuer
 from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.settings.commands import StrictCommand
@@ -53,9 +43,7 @@ from souverix.trust.keys import TlsKey
 from souverix.v1 import enrollment_pb2
 
 
-@click.command(
-    "join", cls=StrictCommand, short_help="Join a federation as a child controller or a replica."
-)
+@click.command("join", cls=StrictCommand, short_help="Join a federation as a child controller or a replica.")
 @token_options
 @option(
     "--admin NAME",
@@ -116,9 +104,7 @@ def join_command(
                     "--admin does not apply to a replica, which inherits its controller's administrators"
                 )
             if options["ca_key"]:
-                raise click.UsageError(
-                    "--ca-key does not apply to a replica, which uses its controller's CA key"
-                )
+                raise click.UsageError("--ca-key does not apply to a replica, which uses its controller's CA key")
             installation = Installation.from_options(join_token.domain, **options)
             join_as_replica(join_token, installation, member_port, request_out, answer)
             return
@@ -137,12 +123,8 @@ def join_command(
                 token=join_token.secret, request=csr, signing_key=signer.public_key
             )
             if request_out is not None:
-                write_file(
-                    request_out, format_request_file(join_token, request).encode(), private=True
-                )
-                print_status(
-                    f"copy {request_out} to the parent site and run: souverixctl pki admit FILE --out ANSWER"
-                )
+                write_file(request_out, format_request_file(join_token, request).encode(), private=True)
+                print_status(f"copy {request_out} to the parent site and run: souverixctl pki admit FILE --out ANSWER")
                 return
             grant = parse_grant(
                 answer.read(MAX_RESPONSE_BYTES)
@@ -191,17 +173,13 @@ def _already_joined_error(installation: Installation, token: Token) -> JoinRejec
     )
 
 
-def _start_replacement(
-    installation: Installation, replacement: join_pb2.Replacement, *, by_file: bool
-) -> None:
+def _start_replacement(installation: Installation, replacement: join_pb2.Replacement, *, by_file: bool) -> None:
     """Stores the replacement controller's incarnation number, and lists the secrets and nodes that must be
     recovered.
     """
     with as_service_user():
         IncarnationFile(installation.data_dir).advance(replacement.incarnation)
-    print_status(
-        f"the old keys and CA of {installation.domain} are revoked; users who enrolled there need new tokens"
-    )
+    print_status(f"the old keys and CA of {installation.domain} are revoked; users who enrolled there need new tokens")
     for heading, name_list in (
         ("secrets that must be set again", replacement.lost_secrets),
         ("nodes that must re-enroll with a new token", replacement.nodes_to_enroll),
@@ -216,9 +194,7 @@ def _start_replacement(
         if omitted_count := name_list.total - len(name_list.names):
             print_status(f"  and {omitted_count} more")
     if by_file:
-        print_status(
-            "if this domain syncs by bundle, export the first bundle from the parent with --full"
-        )
+        print_status("if this domain syncs by bundle, export the first bundle from the parent with --full")
 
 
 def _ensure_pending_keys(installation: Installation) -> tuple[Ed25519Signer, TlsKey]:
@@ -237,15 +213,12 @@ def verify_grant(
     """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRejected`."""
     try:
         pinned_roots = PinnedRoots.from_token(token)
-        roots = pinned_roots.select_trusted(
-            [parse_der(der) for der in grant.roots], grant.successions
-        )
+        roots = pinned_roots.select_trusted([parse_der(der) for der in grant.roots], grant.successions)
         chain = [parse_der(der) for der in grant.certificates[:-1]]
         ca = IssuingCa.from_chain(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRejected(
-            "the parent's join response does not match this host's join request, or a clock is "
-            f"wrong: {error}"
+            f"the parent's join response does not match this host's join request, or a clock is wrong: {error}"
         ) from error
     if ca.path != (*token.details.path, token.details.name):
         raise JoinRejected(
@@ -292,9 +265,7 @@ async def wait_until_in_sync(token: Token, wait_s: float) -> None:
 
     async def wait(verified_controller: VerifiedController, stub: Any) -> bool:
         request = join_pb2.GetChildLinkRequest(token=token.secret)
-        while not (
-            await call_join_method(verified_controller.route, stub.GetChildLink, request)
-        ).in_sync:
+        while not (await call_join_method(verified_controller.route, stub.GetChildLink, request)).in_sync:
             if time.monotonic() > deadline_s:
                 return False
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -17,12 +17,8 @@ from controller.eventlog.etcd.executable import find_etcd
 from controller.replica.configured_log import external_log_exists
 from souverix.settings.options import combined, option
 
-INSTALL_ETCD = (
-    "Install etcd (on Debian: apt-get install etcd-server), or give its path with --etcd-binary."
-)
-_ALTERNATIVES = (
-    "Alternatively, use --log sqlite for a small site, or --etcd-endpoints for an existing cluster."
-)
+INSTALL_ETCD = "Install etcd (on Debian: apt-get install etcd-server), or give its path with --etcd-binary."
+_ALTERNATIVES = "Alternatively, use --log sqlite for a small site, or --etcd-endpoints for an existing cluster."
 
 #: The directories that `ProtectHome` and `PrivateTmp` hide from the controller's systemd unit.
 HIDDEN_FROM_UNIT = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 only compared
@@ -39,19 +35,12 @@ log_options = combined(
     ),
     option("--etcd-binary PATH", "Executable to run as the managed etcd.", default="etcd"),
     option("--etcd-endpoints HOST:PORT[,…]", "Store the event log in this external etcd cluster."),
-    option(
-        "--etcd-prefix PREFIX",
-        "Key prefix in the external etcd cluster. Default: /souverix/DOMAIN.",
-    ),
-    option(
-        "--etcd-ca FILE", "CA certificate of the external etcd cluster. Enables TLS.", type=_FILE
-    ),
+    option("--etcd-prefix PREFIX", "Key prefix in the external etcd cluster. Default: /souverix/DOMAIN."),
+    option("--etcd-ca FILE", "CA certificate of the external etcd cluster. Enables TLS.", type=_FILE),
     option("--etcd-cert FILE", "Client certificate for the external etcd cluster.", type=_FILE),
     option("--etcd-key FILE", "Private key for --etcd-cert.", type=_FILE),
     option("--etcd-user NAME", "User name for the external etcd cluster."),
-    option(
-        "--etcd-password-file FILE", "File containing the password for --etcd-user.", type=_FILE
-    ),
+    option("--etcd-password-file FILE", "File containing the password for --etcd-user.", type=_FILE),
 )
 
 
@@ -100,9 +89,7 @@ class LogOptions:
 
     def check_for_replica(self) -> None:
         """Raises `click.UsageError` if an option selects a backend, which a replica inherits."""
-        self._allow_only(
-            "etcd_binary", "does not apply to a replica, which uses its controller's log"
-        )
+        self._allow_only("etcd_binary", "does not apply to a replica, which uses its controller's log")
 
     def _allow_only(self, allowed: str, reason: str) -> None:
         """Raises `click.UsageError` if any option other than `allowed` differs from its default."""
@@ -113,12 +100,8 @@ class LogOptions:
     def _external_settings(self, addresses: str, domain: str) -> dict[str, Any]:
         if self.etcd_binary != LogOptions().etcd_binary:
             raise click.UsageError("--etcd-binary cannot be combined with --etcd-endpoints")
-        if (self.etcd_cert or self.etcd_key) and not (
-            self.etcd_cert and self.etcd_key and self.etcd_ca
-        ):
-            raise click.UsageError(
-                "a client certificate requires --etcd-cert, --etcd-key and --etcd-ca"
-            )
+        if (self.etcd_cert or self.etcd_key) and not (self.etcd_cert and self.etcd_key and self.etcd_ca):
+            raise click.UsageError("a client certificate requires --etcd-cert, --etcd-key and --etcd-ca")
         if bool(self.etcd_user) != bool(self.etcd_password_file):
             raise click.UsageError("--etcd-user and --etcd-password-file must be given together")
         files = {
@@ -127,9 +110,7 @@ class LogOptions:
             "key": self.etcd_key,
             "password_file": self.etcd_password_file,
         }
-        access: dict[str, Any] = {
-            name: os.path.abspath(path) for name, path in files.items() if path
-        }
+        access: dict[str, Any] = {name: os.path.abspath(path) for name, path in files.items() if path}
         if self.etcd_user:
             access["user"] = self.etcd_user
         endpoints = tuple(addresses.replace(",", " ").split())
@@ -138,12 +119,8 @@ class LogOptions:
         try:
             exists = asyncio.run(external_log_exists(section))
         except LogError as error:
-            raise LogRequestRejected(
-                f"cannot use the cluster at --etcd-endpoints: {error}"
-            ) from error
+            raise LogRequestRejected(f"cannot use the cluster at --etcd-endpoints: {error}") from error
         if exists:
-            raise LogRequestRejected(
-                f"etcd already has a log at {prefix}. Choose another --etcd-prefix."
-            )
+            raise LogRequestRejected(f"etcd already has a log at {prefix}. Choose another --etcd-prefix.")
         dotted_access = {f"access.{name}": value for name, value in access.items()}
         return {"kind": "etcd", "endpoints": endpoints, "prefix": prefix, **dotted_access}

@@ -24,13 +24,7 @@ from controller.eventlog.local_log import MEMBER_DIR
 from controller.eventlog.membership import MEMBERSHIP_FILE as MEMBERSHIP_FILE
 from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.features.backup.restoring import restore_content
-from controller.install.host import (
-    Installation,
-    as_service_user,
-    print_status,
-    service_user_id,
-    write_to_config_dir,
-)
+from controller.install.host import Installation, as_service_user, print_status, service_user_id, write_to_config_dir
 from controller.install.log_options import INSTALL_ETCD
 from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
@@ -39,14 +33,7 @@ from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.diagnosis.service import explain_unwritable
-from souverix.formats.backup.layout import (
-    FILES,
-    MEMBERSHIP,
-    ORIGIN_LABEL,
-    ORIGIN_PROOF,
-    TRUST_BUNDLE,
-    InvalidBackup,
-)
+from souverix.formats.backup.layout import FILES, MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE, InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import format_request_file
 from souverix.join.errors import JoinRejected
@@ -59,29 +46,15 @@ from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
-from souverix.trust.keys import (
-    EncryptionKey,
-    NamedKey,
-    is_signed_by_tls_key,
-    read_encryption_key,
-    to_pem,
-)
+from souverix.trust.keys import EncryptionKey, NamedKey, is_signed_by_tls_key, read_encryption_key, to_pem
 from souverix.v1.trust_pb2 import TrustBundle
 
 #: Listeners without a command-line option. They use the same ports as on the leader.
-_OTHER_LISTENERS = (
-    ("listen", "user_address"),
-    ("listen", "health_address"),
-    ("telemetry", "prometheus_address"),
-)
+_OTHER_LISTENERS = (("listen", "user_address"), ("listen", "health_address"), ("telemetry", "prometheus_address"))
 
 
 def join_as_replica(
-    token: Token,
-    installation: Installation,
-    member_port: int,
-    request_out: Path | None,
-    answer: BinaryIO | None,
+    token: Token, installation: Installation, member_port: int, request_out: Path | None, answer: BinaryIO | None
 ) -> None:
     """Installs and starts a replica, or only writes its join request.
 
@@ -112,9 +85,7 @@ def join_as_replica(
         )
         if request_out is not None:
             write_file(request_out, format_request_file(token, request).encode(), private=True)
-            print_status(
-                f"send {request_out} to an operator, who must run: souverixctl pki admit FILE --out ANSWER"
-            )
+            print_status(f"send {request_out} to an operator, who must run: souverixctl pki admit FILE --out ANSWER")
             return
         with as_service_user():
             file = answer or (installation.staging_dir / "answer").open("w+b")
@@ -126,9 +97,7 @@ def join_as_replica(
                 offline_recipient = None if answer is None else request.recipient_public_key
                 _install(reader, token, installation, log, offline_recipient)
             except (InvalidBackup, DecodeError, LogError, BlobStoreError, PayloadError) as error:
-                raise JoinRejected(
-                    f"failed to install the data from the leader's join response: {error}"
-                ) from error
+                raise JoinRejected(f"failed to install the data from the leader's join response: {error}") from error
     elif not installation.was_joined_with(token):
         raise JoinRejected(
             f"this host is already replica {token.details.name} of {token.domain}, so the token was "
@@ -155,9 +124,7 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     )
 
 
-def _resolve_log_settings(
-    token: Token, installation: Installation, member_port: int
-) -> dict[str, str]:
+def _resolve_log_settings(token: Token, installation: Installation, member_port: int) -> dict[str, str]:
     """Returns the `[log]` settings that differ between replicas. Raises `LogRequestRejected` if a required etcd
     is missing.
     """
@@ -166,9 +133,7 @@ def _resolve_log_settings(
         return {}
     with as_service_user():
         installation.check_log_files()
-        binary = find_etcd(
-            installation.log.etcd_binary, f"Each replica runs an etcd member. {INSTALL_ETCD}"
-        )
+        binary = find_etcd(installation.log.etcd_binary, f"Each replica runs an etcd member. {INSTALL_ETCD}")
     return {"etcd_binary": binary, "member_address": join_host_port(installation.host, member_port)}
 
 
@@ -181,11 +146,7 @@ def _ensure_response_key(directory: Path) -> EncryptionKey:
 
 
 def _install(
-    reader: BackupReader,
-    token: Token,
-    installation: Installation,
-    log: dict[str, str],
-    offline_recipient: bytes | None,
+    reader: BackupReader, token: Token, installation: Installation, log: dict[str, str], offline_recipient: bytes | None
 ) -> None:
     """Installs keys, data and configuration from the leader's backup.
 
@@ -199,9 +160,7 @@ def _install(
         if member.name.startswith(FILES)
     }
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
-        raise JoinRejected(
-            "the join response is not valid for a replica: it is missing the configuration or keys"
-        )
+        raise JoinRejected("the join response is not valid for a replica: it is missing the configuration or keys")
     with as_service_user():
         ca = _write_keys(files, token, installation)
     # For an online join, TLS has already verified the origin, even if the root CA was rotated after the token was
@@ -239,9 +198,7 @@ def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: byte
     if isinstance(ca.key, NamedKey) and not is_signed_by_tls_key(
         ca.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
     ):
-        raise JoinRejected(
-            "the join response is not signed by the CA that it contains; request a new response"
-        )
+        raise JoinRejected("the join response is not signed by the CA that it contains; request a new response")
 
 
 def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
@@ -304,9 +261,7 @@ def _adapt_config(text: str, token: Token, installation: Installation, log: dict
     return with_settings(text, changes)
 
 
-def write_referenced_files(
-    files: dict[str, bytes], config: ControllerConfig, config_dir: Path
-) -> None:
+def write_referenced_files(files: dict[str, bytes], config: ControllerConfig, config_dir: Path) -> None:
     """Writes the files that the configuration refers to, unless they already exist. Raises `JoinRejected`.
 
     The leader controls both paths and contents, so the destinations are restricted to keep it from gaining root access

@@ -20,12 +20,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import find_service
 from controller.eventlog.etcd.executable import find_etcd
 from controller.features.backup.builder import MAX_FILE_BYTES
-from controller.features.backup.command_line import (
-    exit_on_error,
-    key_option,
-    read_key_file,
-    show_progress,
-)
+from controller.features.backup.command_line import exit_on_error, key_option, read_key_file, show_progress
 from controller.features.backup.restoring import (
     RestoreRejected,
     RestoreResult,
@@ -100,12 +95,7 @@ from souverix.trust.durable_files import write_durably
     type=click.File("rb"),
 )
 def restore_command(
-    file: Path | None,
-    path: Path,
-    key_file: BinaryIO | None,
-    print_proof: bool,
-    replace_keys: bool,
-    **offline_keys: Any,
+    file: Path | None, path: Path, key_file: BinaryIO | None, print_proof: bool, replace_keys: bool, **offline_keys: Any
 ) -> None:
     """Restore a controller from a manual or scheduled backup.
 
@@ -152,9 +142,7 @@ def restore_command(
             ]
             restore_result = asyncio.run(restore(reader, config, progress, writable_files))
         members = takewhile(lambda member: member.name.startswith(FILES), reader.members())
-        files = {
-            member.name.removeprefix(FILES): member.content(MAX_FILE_BYTES) for member in members
-        }
+        files = {member.name.removeprefix(FILES): member.content(MAX_FILE_BYTES) for member in members}
         omitted_settings = {omission.subject for omission in reader.manifest.omissions}
         for target in (entry for entry in referenced_files if entry not in writable_files):
             data = files.get(target.setting)
@@ -187,9 +175,7 @@ def restore_command(
             )
     _print_file_notes(restore_result)
     start_command = f"systemctl enable --now {service.unit.removesuffix('.service')}"
-    click.echo(
-        f"next step: {start_command if service.unit else f'souverix-controller run --config {path}'}"
-    )
+    click.echo(f"next step: {start_command if service.unit else f'souverix-controller run --config {path}'}")
 
 
 def _read_restore_proof(path: Path) -> str:
@@ -244,9 +230,7 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
             f"{log_removal_instructions(config)}, and restore again"
         )
     else:
-        click.echo(
-            "restored; the controller will recover events written after the backup from its peers"
-        )
+        click.echo("restored; the controller will recover events written after the backup from its peers")
         catch_up = "it has caught up with its parent, or " if config.parent else ""
         click.echo(
             "existing join tokens are no longer valid\ncertificates and roles that were revoked "
@@ -265,13 +249,7 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
 
 
 def _print_file_notes(restore_result: RestoreResult) -> None:
-    for file in (
-        entry for entry in restore_result.existing_files if entry.setting != MOVES_SETTING
-    ):
+    for file in (entry for entry in restore_result.existing_files if entry.setting != MOVES_SETTING):
         click.echo(f"  {file.setting}: kept the existing file {file.path}")
-    for file in (
-        entry for entry in restore_result.missing_files if not os.path.lexists(entry.path)
-    ):
-        click.echo(
-            f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually"
-        )
+    for file in (entry for entry in restore_result.missing_files if not os.path.lexists(entry.path)):
+        click.echo(f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually")

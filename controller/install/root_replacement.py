@@ -26,21 +26,12 @@ from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import IncarnationFile
 from controller.replica.genesis import create_later_genesis
-from controller.replica.root_replacement import (
-    FORMER_STORAGE_KEY_PREFIX,
-    REPLACEMENT_ENTRY,
-    read_replacement,
-)
+from controller.replica.root_replacement import FORMER_STORAGE_KEY_PREFIX, REPLACEMENT_ENTRY, read_replacement
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.events.incarnations import get_preceding_incarnation
 from federation.rules.root_succession import InvalidRootChain, RootChain
 from souverix.diagnosis.service import Service
-from souverix.formats.bundle.root_chain import (
-    MAX_GENESIS_BYTES,
-    InvalidRootFile,
-    read_chain,
-    read_genesis,
-)
+from souverix.formats.bundle.root_chain import MAX_GENESIS_BYTES, InvalidRootFile, read_chain, read_genesis
 from souverix.internal.v1.facts_pb2 import Genesis, RootReplacement
 from souverix.pkcs11.keys import ensure_ca_key, read_ca_key
 from souverix.pkcs11.options import ask_pin
@@ -96,9 +87,7 @@ class KeyReplacement:
         if config.tls is not None:
             if is_ca_key_encrypted(ca_dir):
                 self._passphrase = passphrase or ask_pin(f"Passphrase for {ca_dir / CA_KEY_FILE}")
-            self._root_ca = read_ca(
-                ca_dir, self._passphrase, utc_now(), partial(read_ca_key, ask_pin=ask_pin)
-            )
+            self._root_ca = read_ca(ca_dir, self._passphrase, utc_now(), partial(read_ca_key, ask_pin=ask_pin))
 
     def run(self, backup: Backup, service: Service) -> None:
         """Replaces the keys that were just restored from `backup`. Only the service user accesses those files."""
@@ -116,14 +105,10 @@ class KeyReplacement:
             ca_key = self._generate_ca_key()
         genesis = self._grant(signer.public_key, known)
         generation = genesis.key.first_incarnation
-        replacement = RootReplacement(
-            genesis=genesis, commits=backup.commits, backup_time=backup.create_time
-        )
+        replacement = RootReplacement(genesis=genesis, commits=backup.commits, backup_time=backup.create_time)
         ca = self._issue_ca(self._root_ca, ca_key, old_chain[1:2], roots) if self._root_ca else None
         if ca is not None:
-            replacement.ca_certificate, replacement.root_certificate = map(
-                certificates.to_der, ca.certificates
-            )
+            replacement.ca_certificate, replacement.root_certificate = map(certificates.to_der, ca.certificates)
             if config.ca is not None:
                 entries[CA_ENTRY] = ca_to_pem(ca)
             else:
@@ -131,9 +116,7 @@ class KeyReplacement:
                 directory.mkdir(mode=0o700)
                 write_ca(directory, ca.certificates, to_pem(ca.key, self._passphrase))
                 click.echo(f"this controller has no [ca] section, so its new CA is in {directory}")
-        entries[seed_entry_name(config.controller.id, get_preceding_incarnation(generation))] = (
-            new_seed()
-        )
+        entries[seed_entry_name(config.controller.id, get_preceding_incarnation(generation))] = new_seed()
         entries[REPLACEMENT_ENTRY] = replacement.SerializeToString().hex().encode()
         with service.as_user():
             IncarnationFile(config.controller.data_dir).end(generation)
@@ -149,12 +132,7 @@ class KeyReplacement:
             previous.append(read_genesis(record.read_bytes()))
         successions = max(self._successions, *(each.successions for each in previous), key=len)
         genesis = create_later_genesis(
-            self._root_key,
-            public_key,
-            previous,
-            wall_clock_ms(),
-            successions,
-            revokes_former_keys=True,
+            self._root_key, public_key, previous, wall_clock_ms(), successions, revokes_former_keys=True
         )
         with suppress(InvalidRootChain):
             roots = RootChain(Ed25519Verifier(), self._root_key.public_key, successions)
@@ -186,11 +164,7 @@ class KeyReplacement:
         return ensure_ca_key(KeyUri.for_service(self._config.ca.key).sibling(secrets.token_hex(8)))
 
     def _issue_ca(
-        self,
-        root: IssuingCa,
-        key: TlsKey,
-        old_cas: Sequence[x509.Certificate],
-        old_roots: Sequence[x509.Certificate],
+        self, root: IssuingCa, key: TlsKey, old_cas: Sequence[x509.Certificate], old_roots: Sequence[x509.Certificate]
     ) -> IssuingCa:
         """Issues and records a CA with the constraints of the old one, and a higher generation."""
         is_current = root.certificate in old_roots or all(
@@ -199,34 +173,19 @@ class KeyReplacement:
             for old in old_roots
         )
         if not (root.identity.is_root and is_current):
-            raise RestoreRejected(
-                f"{self._ca_dir} does not contain this federation's current root CA"
-            )
+            raise RestoreRejected(f"{self._ca_dir} does not contain this federation's current root CA")
         now, record = utc_now(), self._ca_dir / LAST_CA_FILE
         if former_cas := [*old_cas, *_read_first([record])]:
-            certificate = root.issue_successor(
-                key.public_key(), former_cas[0], now, supersedes=former_cas
-            )
+            certificate = root.issue_successor(key.public_key(), former_cas[0], now, supersedes=former_cas)
         else:
             domain, generation = self._config.controller.domain, next_generation((), now)
             certificate = root.issue_ca(key.public_key(), domain, now, generation=generation)
         write_file(record, certificates.to_pem([certificate]), private=False)
         return IssuingCa(key, (certificate, root.certificate))
 
-    def _write_identity(
-        self, store: KeyStore, ca: IssuingCa, old_leaf: x509.Certificate | None
-    ) -> None:
-        key, servers = (
-            new_tls_key(),
-            get_extra_server_names(ca, old_leaf) if old_leaf else ServerNames(),
-        )
-        leaf = ca.issue(
-            key.public_key(),
-            Kind.CONTROLLER,
-            self._config.controller.id,
-            utc_now(),
-            servers=servers,
-        )
+    def _write_identity(self, store: KeyStore, ca: IssuingCa, old_leaf: x509.Certificate | None) -> None:
+        key, servers = (new_tls_key(), get_extra_server_names(ca, old_leaf) if old_leaf else ServerNames())
+        leaf = ca.issue(key.public_key(), Kind.CONTROLLER, self._config.controller.id, utc_now(), servers=servers)
         store.write_identity(to_pem(key), (leaf, *ca.intermediates))
 
 

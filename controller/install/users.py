@@ -22,22 +22,10 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 
 
-@click.command(
-    "issue-user", cls=StrictCommand, short_help="Issue a user certificate without a join token."
-)
+@click.command("issue-user", cls=StrictCommand, short_help="Issue a user certificate without a join token.")
 @click.argument("name")
-@option(
-    "--config FILE",
-    "The controller's configuration file.",
-    type=click.Path(path_type=Path),
-    required=True,
-)
-@option(
-    "--out DIR",
-    "Output directory for identity.pem and roots.pem.",
-    type=click.Path(path_type=Path),
-    required=True,
-)
+@option("--config FILE", "The controller's configuration file.", type=click.Path(path_type=Path), required=True)
+@option("--out DIR", "Output directory for identity.pem and roots.pem.", type=click.Path(path_type=Path), required=True)
 def issue_user_command(name: str, config: Path, out: Path) -> None:
     """Issue a certificate for user NAME from this controller's current CA.
 
@@ -74,6 +62,4 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_roots(out, current_credentials.roots)
         write_identity(out, to_pem(key), (leaf, *ca.intermediates))
-    click.echo(
-        f"souverixctl --tls {out} --server-name {current_credentials.controller_name()} --server HOST:PORT"
-    )
+    click.echo(f"souverixctl --tls {out} --server-name {current_credentials.controller_name()} --server HOST:PORT")

@@ -63,9 +63,7 @@ class AdmissionSlots:
     """Grants slots by stage priority, and in FIFO order within a stage."""
 
     def __init__(self) -> None:
-        self._queues = {
-            stage: OrderedDict[asyncio.Future[None], None]() for stage in ReconnectStage
-        }
+        self._queues = {stage: OrderedDict[asyncio.Future[None], None]() for stage in ReconnectStage}
         self._held_slots: set[asyncio.Future[None]] = set()
         self._is_scheduled = False
 
@@ -92,11 +90,7 @@ class AdmissionSlots:
         self._schedule()
 
     def _schedule(self) -> None:
-        if (
-            not self._is_scheduled
-            and len(self._held_slots) < MAX_SLOTS
-            and any(self._queues.values())
-        ):
+        if not self._is_scheduled and len(self._held_slots) < MAX_SLOTS and any(self._queues.values()):
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._grant)
 
@@ -135,9 +129,7 @@ class AdmissionQueue:
     the rate of all other nodes.
     """
 
-    def __init__(
-        self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None
-    ) -> None:
+    def __init__(self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None) -> None:
         self.slots = AdmissionSlots()
         self._links = links
         self._backlog_limiter = _RateLimit(behind_per_s) if behind_per_s else None
@@ -159,10 +151,7 @@ class AdmissionQueue:
         Raises:
             ConnectionRejected: If the hello is replaced, the queue is full, or the agent is about to time out.
         """
-        key, limiter = (
-            (caller, hello.node),
-            self._backlog_limiter if is_behind else self._in_sync_limiter,
-        )
+        key, limiter = ((caller, hello.node), self._backlog_limiter if is_behind else self._in_sync_limiter)
         previous_timeout = self._waiter_timeouts.pop(key, None)
         if previous_timeout is not None and not previous_timeout.expired():
             previous_timeout.reschedule(asyncio.get_running_loop().time())
@@ -197,12 +186,8 @@ class AdmissionQueue:
 
     def _busy_error(self, node: str, limiter: _RateLimit | None) -> ConnectionRejected:
         """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
-        offline_count = max(
-            self._links.timing.nodes - len(self._links), len(self._waiter_timeouts) + 1
-        )
-        admissions_per_s = (
-            RECONNECTS_PER_S if limiter is None else min(limiter.per_s, RECONNECTS_PER_S)
-        )
+        offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiter_timeouts) + 1)
+        admissions_per_s = RECONNECTS_PER_S if limiter is None else min(limiter.per_s, RECONNECTS_PER_S)
         retry_s = MIN_RETRY_S + random.random() * offline_count / admissions_per_s  # noqa: S311 jitter only
         message = f"too many nodes are reconnecting; node {node} can retry in {retry_s:.1f} s"
         return ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, retry_s)

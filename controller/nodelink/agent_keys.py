@@ -41,9 +41,7 @@ def is_pinned_before(state_view: StateView, domain: str, node: str, at_ms: int) 
     return pin is not None and pin.time.ToMilliseconds() < at_ms
 
 
-def is_bound_to_certificate(
-    state_view: StateView, revocations: Revocations, domain: str, node: str
-) -> bool:
+def is_bound_to_certificate(state_view: StateView, revocations: Revocations, domain: str, node: str) -> bool:
     """Returns whether the node's pinned agent key is bound to a certificate that is not listed in `revocations`."""
     pin = _read_agent_key(state_view, domain, node)
     if pin is None or not pin.certificate:
@@ -66,19 +64,14 @@ def is_bound_to_certificate(
     return revoked_ms < pin.time.ToMilliseconds()
 
 
-def has_encryption_key(
-    state_view: StateView, domain: str, node: str, key: reconnect_pb2.EncryptionKey
-) -> bool:
+def has_encryption_key(state_view: StateView, domain: str, node: str, key: reconnect_pb2.EncryptionKey) -> bool:
     """Returns whether `key` is already recorded as the node's secret encryption key, with the same CA chain.
 
     The leaf certificate is ignored, because recording every renewal would add one event per node per day.
     """
     pin = _read_agent_key(state_view, domain, node)
     recorded_key = pin.encryption_key if pin is not None else reconnect_pb2.EncryptionKey()
-    return (
-        recorded_key.public_key == key.public_key
-        and recorded_key.certificates[1:] == key.certificates[1:]
-    )
+    return recorded_key.public_key == key.public_key and recorded_key.certificates[1:] == key.certificates[1:]
 
 
 def draft_pin(
@@ -103,9 +96,7 @@ def draft_pin(
         certificate_owner: The identity in the certificate that the key is bound to, or None without TLS.
     """
     existing_key = pinned_key(proposal, domain, node)
-    is_up_to_date = certificate_owner is None and has_encryption_key(
-        proposal, domain, node, encryption_key
-    )
+    is_up_to_date = certificate_owner is None and has_encryption_key(proposal, domain, node, encryption_key)
     if existing_key and (existing_key != public_key or is_up_to_date):
         return existing_key
     controller = f"controller:{proposal.identity.controller}"

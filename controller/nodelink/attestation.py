@@ -23,21 +23,13 @@ from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, 
 from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
-from controller.fleet.attestation.record import (
-    Submission,
-    decide_attestation,
-    find_pending_trigger_ms,
-)
+from controller.fleet.attestation.record import Submission, decide_attestation, find_pending_trigger_ms
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.nodelink.attestation_results import (
-    RejectionAuditQueue,
-    draft_decision,
-    draft_rejections,
-)
+from controller.nodelink.attestation_results import RejectionAuditQueue, draft_decision, draft_rejections
 from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
@@ -85,9 +77,7 @@ class _ChallengeResponse(NamedTuple):
 class AttestationScheduler:
     """Requests and records the attestations of connected nodes while this replica is the leader."""
 
-    def __init__(
-        self, replica: Replica, links: Links, verifier: Verifier, budgets: NodeBudgets
-    ) -> None:
+    def __init__(self, replica: Replica, links: Links, verifier: Verifier, budgets: NodeBudgets) -> None:
         self._budgets = budgets
         self._replica = replica
         self._links = links
@@ -119,9 +109,7 @@ class AttestationScheduler:
         self._challenges.drop(link.node)
         self._deadlines.drop(link.node)
 
-    def on_statement(
-        self, link: Link, statement: nodelink_pb2.AttestationStatement, source: str
-    ) -> None:
+    def on_statement(self, link: Link, statement: nodelink_pb2.AttestationStatement, source: str) -> None:
         """Queues a statement for verification, or rejects it if it matches no open challenge on this link."""
         nonce, now_s = statement.nonce, time.monotonic()
         try:
@@ -227,33 +215,22 @@ class AttestationScheduler:
     def _send_challenge(self, link: Link, now_s: float) -> None:
         state, link.awaits_challenge = self._replica.state, False
         trigger_ms = find_pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
-        if (
-            trigger_ms is None
-            and not resolve_attestation_policy(state, link.domain).has_expectations
-        ):
+        if trigger_ms is None and not resolve_attestation_policy(state, link.domain).has_expectations:
             return
         nonce = secrets.token_bytes(DIGEST_BYTES)
         controller = self._replica.config.controller.id
         attester = Attester(controller, link.node, link.source, link.run)
         token, boot = link.session.token, read_known_boot(state, link.domain, link.node)
         self._challenges.add(Challenge(nonce, attester, token, now_s, trigger_ms, known_boot=boot))
-        frame = nodelink_pb2.AttestationChallenge(
-            nonce=nonce, boot_digest=boot.digest if boot else b""
-        )
+        frame = nodelink_pb2.AttestationChallenge(nonce=nonce, boot_digest=boot.digest if boot else b"")
         link.send(nodelink_pb2.ConnectResponse(attestation_challenge=frame))
 
     def _schedule_next_challenge(self, node: str, domain: str) -> None:
         policy = resolve_attestation_policy(self._replica.state, domain)
-        if (
-            policy.has_expectations
-            and self._links.get(node) is not None
-            and node not in self._deadlines
-        ):
+        if policy.has_expectations and self._links.get(node) is not None and node not in self._deadlines:
             # Jitter does not need cryptographic randomness.
             jitter_factor = 1 - JITTER * random.random()  # noqa: S311
-            self._schedule_challenge(
-                node, time.monotonic() + policy.interval_ms / 1000 * jitter_factor
-            )
+            self._schedule_challenge(node, time.monotonic() + policy.interval_ms / 1000 * jitter_factor)
 
     # Evidence.
 
@@ -286,9 +263,7 @@ class AttestationScheduler:
             self._schedule_next_challenge(node, domain)
             try:
                 submissions.append(
-                    verify_challenge_response(
-                        state, domain, challenge, statement, self._verifier, self._counters
-                    )
+                    verify_challenge_response(state, domain, challenge, statement, self._verifier, self._counters)
                 )
             except StatementRejected as error:
                 self._reject(node, domain, error, source)
@@ -325,46 +300,31 @@ class AttestationScheduler:
             AdmissionPolicy(state, now_ms)
         )
         decisions = [
-            (
-                submission,
-                decide_attestation(state, submission, now_ms, controller, released_programs),
-            )
+            (submission, decide_attestation(state, submission, now_ms, controller, released_programs))
             for submission in submissions
         ]
-        changed_submissions = [
-            submission for submission, decision in decisions if decision is not None
-        ]
+        changed_submissions = [submission for submission, decision in decisions if decision is not None]
         for submission, decision in decisions:
             if decision is not None and decision.attestation is not None:
                 # Every new connection produces a statement. Charge it to the node's upload budget to throttle a node
                 # that keeps reconnecting.
-                self._budgets.charge_upload(
-                    submission.domain, submission.node, decision.attestation.ByteSize()
-                )
+                self._budgets.charge_upload(submission.domain, submission.node, decision.attestation.ByteSize())
         failed_submissions = [
-            submission
-            for submission, decision in decisions
-            if decision is not None and decision.has_failed
+            submission for submission, decision in decisions if decision is not None and decision.has_failed
         ]
         if failed_submissions:
             # The desired version may have been installed manually. Record that version as a planned update before
             # re-evaluating the statement.
             desired_states = DesiredStates(state)
             planned_applies = [
-                PlannedApply(
-                    failure.domain,
-                    failure.node,
-                    desired_states.resolve_spec(failure.domain, failure.node),
-                )
+                PlannedApply(failure.domain, failure.node, desired_states.resolve_spec(failure.domain, failure.node))
                 for failure in failed_submissions
             ]
             await record_planned_updates(journal, state, desired_states, planned_applies)
 
         def draft(proposal: Proposal) -> None:
             for submission in changed_submissions:
-                decision = decide_attestation(
-                    proposal, submission, now_ms, controller, released_programs
-                )
+                decision = decide_attestation(proposal, submission, now_ms, controller, released_programs)
                 if decision is not None:
                     draft_decision(proposal, submission, decision)
 
@@ -373,7 +333,5 @@ class AttestationScheduler:
 
     def _reject(self, node: str, domain: str, error: StatementRejected, source: str) -> None:
         if self._rejections.add(node, domain, error, source, time.monotonic()):
-            _log.warning(
-                "attestation statement rejected", extra={"node": node, "cause": error.message}
-            )
+            _log.warning("attestation statement rejected", extra={"node": node, "cause": error.message})
             self._wake_event.set()

@@ -52,9 +52,7 @@ class RejectionAuditQueue:
         self._audit_times_s: OrderedDict[tuple[str, str], float] = OrderedDict()
         self._pending_records: list[DomainAuditRecord] = []
 
-    def add(
-        self, node: str, domain: str, error: StatementRejected, source: str, now_s: float
-    ) -> bool:
+    def add(self, node: str, domain: str, error: StatementRejected, source: str, now_s: float) -> bool:
         """Queues an audit entry unless it is a duplicate or rate-limited. Returns whether the entry was queued.
 
         Args:
@@ -91,9 +89,7 @@ def draft_rejections(proposal: Proposal, rejections: list[DomainAuditRecord]) ->
         write_audit(proposal, record, domain=domain)
 
 
-def draft_decision(
-    proposal: Proposal, submission: Submission, decision: AttestationDecision
-) -> None:
+def draft_decision(proposal: Proposal, submission: Submission, decision: AttestationDecision) -> None:
     """Writes a node's attestation result, and quarantines the node if its domain's policy requires it."""
     domain, subject = submission.domain, submission.subject
     principal = f"controller:{proposal.identity.controller}"
@@ -124,22 +120,16 @@ def draft_decision(
     outcome = audit_pb2.AUDIT_OUTCOME_DENIED if has_failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
     detail = f"{state.name}: {format_findings(attestation) or attestation.reason}"
     if decision.updated_registers and decision.new_baseline is not None:
-        latest_update = max(
-            decision.new_baseline.updates, key=lambda update: update.accept_time.ToMilliseconds()
-        )
+        latest_update = max(decision.new_baseline.updates, key=lambda update: update.accept_time.ToMilliseconds())
         detail = f"{state.name}: {_format_update(latest_update, decision.updated_registers)}"
     detail += "; the node is quarantined" if request is not None else ""
     record = _build_audit_record(submission.node, domain, outcome, attestation.reason, detail)
     write_audit(proposal, record, domain=domain)
 
 
-def baseline_message(
-    baseline: Baseline, now_ms: int, reason: str = ""
-) -> attestation_pb2.AttestationBaseline:
+def baseline_message(baseline: Baseline, now_ms: int, reason: str = "") -> attestation_pb2.AttestationBaseline:
     """Converts an attestation baseline to its protobuf message."""
-    message = attestation_pb2.AttestationBaseline(
-        public_key=baseline.public_key, reason=reason, time=timestamp(now_ms)
-    )
+    message = attestation_pb2.AttestationBaseline(public_key=baseline.public_key, reason=reason, time=timestamp(now_ms))
     for name, value in sorted(baseline.registers.items()):
         message.registers.add(register=name, value=value)
     for path, digest in baseline.files.items():
@@ -162,12 +152,7 @@ def _format_update(update: Update, registers: Sequence[str]) -> str:
 
 
 def _build_audit_record(
-    node: str,
-    domain: str,
-    outcome: audit_pb2.AuditOutcome,
-    reason: str,
-    message: str,
-    source: str = "",
+    node: str, domain: str, outcome: audit_pb2.AuditOutcome, reason: str, message: str, source: str = ""
 ) -> audit_pb2.AuditRecord:
     return audit_pb2.AuditRecord(
         principal=f"node:{node}",

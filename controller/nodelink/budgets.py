@@ -76,9 +76,7 @@ class NodeBudgets:
         #: One entry per authenticated node.
         self._uploads_paid_ms: dict[str, float] = {}
 
-    def report_account(
-        self, state_view: StateView, domain: str, node: str, now_ms: int
-    ) -> BudgetAccount:
+    def report_account(self, state_view: StateView, domain: str, node: str, now_ms: int) -> BudgetAccount:
         """Returns the rate limiter state for a node's reports as of `now_ms` (Unix time).
 
         The caller must store the updated `paid_until_ms` with every report that it writes.
@@ -100,14 +98,10 @@ class NodeBudgets:
         """Returns the rate limiter state for a node's uploads."""
         now_ms, paid_ms = wall_clock_ms(), self._uploads_paid_ms.get(node)
         if paid_ms is None or paid_ms > self._max_paid_until_ms(now_ms):
-            paid_ms = min(
-                now_ms, self._read_paid_until_ms(self._replica.state, domain, node, now_ms)
-            )
+            paid_ms = min(now_ms, self._read_paid_until_ms(self._replica.state, domain, node, now_ms))
         return self._build_account(node, paid_ms, MAX_UPLOAD_CREDIT_BYTES, now_ms)
 
-    def _build_account(
-        self, node: str, paid_ms: float, max_credit_bytes: int, now_ms: int
-    ) -> BudgetAccount:
+    def _build_account(self, node: str, paid_ms: float, max_credit_bytes: int, now_ms: int) -> BudgetAccount:
         """Builds a node's rate limiter state, capping the credit that the node has accumulated."""
         paid_ms = max(paid_ms, now_ms - max_credit_bytes / self._bytes_per_ms)
         now_s = time.monotonic()
@@ -116,22 +110,15 @@ class NodeBudgets:
             paid_ms = max(paid_ms, now_ms - (now_s - measurements.in_sync_s) * 1000)
         return BudgetAccount(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
 
-    def _read_paid_until_ms(
-        self, state_view: StateView, domain: str, node: str, now_ms: int
-    ) -> float:
+    def _read_paid_until_ms(self, state_view: StateView, domain: str, node: str, now_ms: int) -> float:
         """Reads the rate limiter timestamp from the node's latest report, falling back to the node's creation time."""
         times: list[int] = []
         for aspect in (*REPORTED_ASPECTS, LOCAL_REPORT, EXISTENCE):
             key = Key(domain, f"nodes/{node}", aspect)
             write = state_view.winner(key)
             if write is not None and (aspect != EXISTENCE or not times):
-                times.append(
-                    write.event().report_paid_until_ms or get_effective_ms(state_view, key, write)
-                )
-        return max(
-            (time_ms for time_ms in times if time_ms <= self._max_paid_until_ms(now_ms)),
-            default=now_ms,
-        )
+                times.append(write.event().report_paid_until_ms or get_effective_ms(state_view, key, write))
+        return max((time_ms for time_ms in times if time_ms <= self._max_paid_until_ms(now_ms)), default=now_ms)
 
     def _max_paid_until_ms(self, now_ms: int) -> float:
         """Returns the latest plausible rate limiter timestamp. Later values are the result of clock skew."""

@@ -141,11 +141,8 @@ class Dispatcher:
             return True
         if any(target.node == link.node for target in self._permit_requests):
             return True
-        return not self._deliverer.has_served(
-            link.node, link.session.token, self._clock.now_ms()
-        ) or any(
-            isinstance(effect, SendCommand | SendCancel) and effect.target.node == link.node
-            for effect in self._effects
+        return not self._deliverer.has_served(link.node, link.session.token, self._clock.now_ms()) or any(
+            isinstance(effect, SendCommand | SendCancel) and effect.target.node == link.node for effect in self._effects
         )
 
     # Main loop.
@@ -175,9 +172,7 @@ class Dispatcher:
                 await self._request_permits(journal, deliverer)
                 await self._wait_until(deliverer.next_due_ms())
 
-    async def _new_deliverer(
-        self, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]
-    ) -> Deliverer:
+    async def _new_deliverer(self, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]) -> Deliverer:
         """Builds a deliverer from the replicated state and open links. `link_ids` comes from the previous deliverer."""
         state = self._replica.state
         self._needs_rebuild, self._deliverer = False, None
@@ -326,11 +321,7 @@ class Dispatcher:
         return link is not None and not link.session.is_unlocked
 
     def _load_command(
-        self,
-        domain: str,
-        command_id: str,
-        journal: Journal,
-        link_ids: Mapping[DeliveryTarget, bytes | None],
+        self, domain: str, command_id: str, journal: Journal, link_ids: Mapping[DeliveryTarget, bytes | None]
     ) -> CommandSeen | None:
         """Loads a command and its recorded deliveries, or returns None if the command is unknown."""
         state = self._replica.state
@@ -345,9 +336,7 @@ class Dispatcher:
             if record is not None:
                 delivery, delivery_write = record
                 is_current_incarnation = delivery_write.origin == journal.identity.origin
-                is_current_term = (
-                    is_current_incarnation and delivery.fencing_token == journal.fencing_token
-                )
+                is_current_term = is_current_incarnation and delivery.fencing_token == journal.fencing_token
                 recorded_deliveries[node] = RecordedDelivery(
                     delivery, is_current_term, is_current_incarnation, link_ids.get(delivery.target)
                 )
@@ -389,9 +378,7 @@ class Dispatcher:
             if isinstance(effect, RecordDelivery)
         ]
 
-        def draft(
-            proposal: Proposal, group: list[tuple[DeliveryTarget, command_pb2.Delivery]]
-        ) -> None:
+        def draft(proposal: Proposal, group: list[tuple[DeliveryTarget, command_pb2.Delivery]]) -> None:
             for target, message in group:
                 proposal.write(*get_delivery_key(target), message, principal=principal)
 
@@ -404,9 +391,7 @@ class Dispatcher:
             if not isinstance(effect, RecordDelivery) and self._find_effect_link(effect) is not None
         ]
         updates = [
-            PlannedApply(
-                effect.target.domain, effect.target.node, frame.command.action.apply_config
-            )
+            PlannedApply(effect.target.domain, effect.target.node, frame.command.action.apply_config)
             for effect, frame in sends
             if frame.command.action.HasField("apply_config")
         ]
@@ -415,9 +400,7 @@ class Dispatcher:
         for effect, frame in sends:
             self._send(effect, frame)
 
-    def _find_effect_link(
-        self, effect: SendCommand | SendCancel | AcknowledgeAnswer
-    ) -> Link | None:
+    def _find_effect_link(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
         """Returns the link on which to perform an effect, or None if that link has closed in the meantime."""
         link = self._links.get(effect.target.node)
         if link is None or not link.is_open or link.domain != effect.target.domain:
@@ -425,11 +408,7 @@ class Dispatcher:
         is_replaced = isinstance(effect, SendCommand) and effect.link_id != link.session.token
         return None if is_replaced else link
 
-    def _send(
-        self,
-        effect: SendCommand | SendCancel | AcknowledgeAnswer,
-        frame: nodelink_pb2.ConnectResponse,
-    ) -> None:
+    def _send(self, effect: SendCommand | SendCancel | AcknowledgeAnswer, frame: nodelink_pb2.ConnectResponse) -> None:
         link = self._find_effect_link(effect)
         if link is None:
             return
@@ -493,7 +472,6 @@ def _rollback_cutoff_ms(journal: Journal, state: FederationState) -> int | None:
     start_times_ms = [
         start_ms
         for stream, record in state.streams.items()
-        if stream.origin == journal.identity.origin
-        and (start_ms := record.index.commit_time_ms(1)) is not None
+        if stream.origin == journal.identity.origin and (start_ms := record.index.commit_time_ms(1)) is not None
     ]
     return min(start_times_ms, default=wall_clock_ms()) + MAX_AHEAD_MS

@@ -100,17 +100,10 @@ class ConnectivityRecorder:
             self._load_node(link.node, link.domain, 0.0)
         now_s = time.monotonic()
         change = self._table.record_connect(
-            link.node,
-            link.domain,
-            link.backlog_reports,
-            now_s,
-            link.handshake_rtt_s,
-            link.connect_interval_s,
+            link.node, link.domain, link.backlog_reports, now_s, link.handshake_rtt_s, link.connect_interval_s
         )
         # For a scheduled connection, the relay and agent run ID are recorded when the connection closes.
-        self._enqueue(
-            change if change or link.connect_interval_s else self._detect_path_change(link, now_s)
-        )
+        self._enqueue(change if change or link.connect_interval_s else self._detect_path_change(link, now_s))
 
     def record_replay_progress(self, link: Link, report_count: int) -> None:
         """Records how many reports of a node's backlog have arrived so far."""
@@ -118,9 +111,7 @@ class ConnectivityRecorder:
 
     def record_replay_complete(self, link: Link) -> None:
         """Records that a node's entire backlog has been applied."""
-        self._enqueue(
-            self._table.record_replay_complete(link.node, time.monotonic(), link.handshake_rtt_s)
-        )
+        self._enqueue(self._table.record_replay_complete(link.node, time.monotonic(), link.handshake_rtt_s))
 
     def link_closed(self, link: Link) -> None:
         """Records that a node has disconnected, unless the cause was on the controller's side."""
@@ -137,11 +128,7 @@ class ConnectivityRecorder:
         self.record_disconnect(link.node, disconnect, next_connection_s, path)
 
     def record_disconnect(
-        self,
-        node: str,
-        disconnect: Disconnect,
-        return_s: float | None = None,
-        path: tuple[str, str] | None = None,
+        self, node: str, disconnect: Disconnect, return_s: float | None = None, path: tuple[str, str] | None = None
     ) -> None:
         """Records a disconnect. Links on which the node never responded are ignored, so they do not reset its timeout.
 
@@ -155,18 +142,14 @@ class ConnectivityRecorder:
         measurements = self._table.get_measurements(node, now_s)
         if measurements is not None and measurements.linked:
             stopped = disconnect.reason == "agent_stopped"
-            change = self._table.record_disconnect(
-                node, disconnect, now_s, stopped=stopped, return_s=return_s
-            )
+            change = self._table.record_disconnect(node, disconnect, now_s, stopped=stopped, return_s=return_s)
             self._enqueue(change, path)
 
     async def run(self, journal: Journal) -> None:
         """Records transitions until cancelled. Nodes of the previous leader get a grace period to reconnect."""
         self._queue.clear()
         self._table.clear()
-        self._served_domains = delivered_domains(
-            self._replica.state.authority, journal.identity.controller
-        )
+        self._served_domains = delivered_domains(self._replica.state.authority, journal.identity.controller)
         try:
             with self._replica.changes.listen(self._on_commit):
                 await self._load_recorded_modes()
@@ -305,9 +288,7 @@ class ConnectivityRecorder:
         else:
             return None
         mode = measurements.mode
-        return ModeChange(
-            link.node, mode, mode, reason, detail, now_s, now_s, None, None, measurements.backlog
-        )
+        return ModeChange(link.node, mode, mode, reason, detail, now_s, now_s, None, None, measurements.backlog)
 
     def _scale_timing(self, node_count: int) -> None:
         """Scales the heartbeat timing and connectivity thresholds to the node count."""
@@ -343,15 +324,11 @@ class ConnectivityRecorder:
             grace_s = 0.0
         async for subject, domain, recorded_link in self._iter_link_states():
             self._load(subject, domain, recorded_link, grace_s, heard_s)
-        self.last_observation.observing_from_s = time.monotonic() + (
-            grace_s if expected_nodes else 0
-        )
+        self.last_observation.observing_from_s = time.monotonic() + (grace_s if expected_nodes else 0)
         if not expected_nodes:
             await self.last_observation.update()
 
-    async def _iter_link_states(
-        self,
-    ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
+    async def _iter_link_states(self) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
         """Yields (subject, domain, link state) for this controller's nodes."""
         state = self._replica.state
         for domain in sorted(self._served_domains):
@@ -391,11 +368,7 @@ class ConnectivityRecorder:
             return
         now_s = time.monotonic()
         grace_s += int(estimate_connect_s(recorded_link.quality.rtt.ToMilliseconds() / 1000))
-        last_seen = (
-            recorded_link.last_seen_time
-            if recorded_link.HasField("last_seen_time")
-            else recorded_link.since
-        )
+        last_seen = recorded_link.last_seen_time if recorded_link.HasField("last_seen_time") else recorded_link.since
         interval_s, expected_s = None, -math.inf
         if recorded_link.HasField("sync_interval"):
             interval_s = recorded_link.sync_interval.ToMilliseconds() / 1000
@@ -423,11 +396,7 @@ class ConnectivityRecorder:
         for change, coalesced_count, path in due:
             subject = f"nodes/{change.node}"
             placement = find_node_placement(proposal, subject)
-            if (
-                placement is None
-                or placement.domain not in domains
-                or not exists(proposal, placement.domain, subject)
-            ):
+            if placement is None or placement.domain not in domains or not exists(proposal, placement.domain, subject):
                 self._table.forget(change.node)
                 continue
             key = Key(placement.domain, subject, LINK_STATE)
@@ -469,9 +438,7 @@ def _build_link_state(change: ModeChange, coalesced_count: int) -> connectivity_
 
     evidence = change.evidence
     if coalesced_count:
-        evidence += (
-            f"; {coalesced_count} earlier changes were not recorded because of rate limiting"
-        )
+        evidence += f"; {coalesced_count} earlier changes were not recorded because of rate limiting"
     message = connectivity_pb2.LinkState(
         mode=connectivity_pb2.ConnectivityMode.Name(change.mode),
         reason=change.reason,

@@ -85,10 +85,7 @@ class ChangeQueue:
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if the queue is empty."""
         waits_s = (
-            max(
-                self._compute_remaining_delay_s(node, now_s),
-                self._get_limiter(node, now_s).wait_s(now_s),
-            )
+            max(self._compute_remaining_delay_s(node, now_s), self._get_limiter(node, now_s).wait_s(now_s))
             for node in self._pending
         )
         return min(waits_s, default=None)
@@ -110,20 +107,14 @@ class ChangeQueue:
         """Returns how much longer to delay a transient change that is likely to be superseded."""
         change = self._pending[node].change
         is_transient = change.mode in (Mode.RETURNING, Mode.REPLAYING)
-        return (
-            change.at_s + TRANSIENT_DELAY_S - now_s
-            if is_transient and len(self._pending) >= STORM_NODES
-            else 0.0
-        )
+        return change.at_s + TRANSIENT_DELAY_S - now_s if is_transient and len(self._pending) >= STORM_NODES else 0.0
 
     def _get_limiter(self, node: str, now_s: float) -> TokenBucket:
         limiter = self._limiters.get(node)
         if limiter is None:
             if len(self._limiters) >= self._max_tracked:
                 self._limiters = {
-                    node_id: bucket
-                    for node_id, bucket in self._limiters.items()
-                    if not bucket.is_full(now_s)
+                    node_id: bucket for node_id, bucket in self._limiters.items() if not bucket.is_full(now_s)
                 }
                 self._max_tracked = max(MAX_TRACKED_NODES, 2 * len(self._limiters))
             limiter = TokenBucket(TRANSITIONS_PER_S, TRANSITIONS_BURST, now_s)

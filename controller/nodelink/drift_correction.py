@@ -114,9 +114,7 @@ class DriftCorrector:
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
                             self._send_successions(node_link)
                             now_ms = self._replica.steady_clock.now_ms()
-                            target = self._desired_states.maintained_state(
-                                node_link.domain, node, now_ms
-                            )
+                            target = self._desired_states.maintained_state(node_link.domain, node, now_ms)
                             config = target.apply
                             state = self._replica.state
                             add_labels(state, node_link.domain, f"nodes/{node}", config)
@@ -130,20 +128,13 @@ class DriftCorrector:
                             if target.until_ms is not None:
                                 requeue_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                             if target.group_changes is not None:
-                                recheck_s = self._review_permit(
-                                    node_link, target.group_changes, now_ms
-                                )
-                                requeue_s = min(
-                                    recheck_s, MAX_WAIT_S if requeue_s is None else requeue_s
-                                )
+                                recheck_s = self._review_permit(node_link, target.group_changes, now_ms)
+                                requeue_s = min(recheck_s, MAX_WAIT_S if requeue_s is None else requeue_s)
                         self._nodes.done(node, requeue_s)
                 planned_applies = [
-                    PlannedApply(link.domain, link.node, desired_config)
-                    for link, desired_config in to_send
+                    PlannedApply(link.domain, link.node, desired_config) for link, desired_config in to_send
                 ]
-                await record_planned_updates(
-                    journal, self._replica.state, self._desired_states, planned_applies
-                )
+                await record_planned_updates(journal, self._replica.state, self._desired_states, planned_applies)
                 for link, desired_config in to_send:
                     _send_desired_state(link, desired_config)
                     link.awaits_desired_state = link.node in self._permits.pending
@@ -154,9 +145,7 @@ class DriftCorrector:
     def _review_permit(self, link: Link, changes: Changes, now_ms: int) -> float:
         """Queues any write that a grouped node's permit needs, and returns the seconds until the next review."""
         self._permits.review(link, changes, now_ms)
-        recheck_ms = find_recheck_ms(
-            read_permit(self._replica.state, link.domain, link.node), now_ms
-        )
+        recheck_ms = find_recheck_ms(read_permit(self._replica.state, link.domain, link.node), now_ms)
         delay_s = MAX_WAIT_S if recheck_ms is None else (recheck_ms - now_ms) / 1000
         return min(delay_s, PERMIT_RETRY_S) if link.node in self._permits.pending else delay_s
 
@@ -191,9 +180,7 @@ class DriftCorrector:
                 self._nodes.add(node)
         for key in applied_commit.select_keys(ACTUAL_STATE, INVENTORY):
             link = self._links.get(key.subject.partition("/")[2])
-            if link is not None and (
-                link.awaits_report or link.applied_specs != self._read_applied_specs(link)
-            ):
+            if link is not None and (link.awaits_report or link.applied_specs != self._read_applied_specs(link)):
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
         changed_domains = {key.domain for key in applied_commit.select_keys(*_DOMAIN_ASPECTS)}

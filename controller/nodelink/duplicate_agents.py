@@ -25,10 +25,7 @@ MIN_SIGHTING_GAP_S = MAX_DETECTION_S + 45.0
 #: Maximum number of tracked nodes. If more connect to the wrong controller, the fleet is misconfigured.
 MAX_TRACKED_NODES = 10_000
 
-_CONNECTED_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
-)
+_CONNECTED_MODES = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
 
 
 class _Sighting(NamedTuple):
@@ -44,9 +41,7 @@ class DuplicateAgents:
     def __init__(self) -> None:
         self._sightings: OrderedDict[str, _Sighting] = OrderedDict()
 
-    def is_duplicate(
-        self, state_view: StateView, domain: str, node: str, run: str, now_s: float
-    ) -> bool:
+    def is_duplicate(self, state_view: StateView, domain: str, node: str, run: str, now_s: float) -> bool:
         """Records a connection attempt, and returns whether it proves that the node has a second agent.
 
         Only call this while the node's own controller is reachable, or the link record may be stale.
@@ -63,19 +58,14 @@ class DuplicateAgents:
             self._sightings.pop(node, None)
             return False
         first_sighting = self._sightings.get(node)
-        if first_sighting is None or (first_sighting.run, first_sighting.stamp) != (
-            run,
-            write.stamp,
-        ):
+        if first_sighting is None or (first_sighting.run, first_sighting.stamp) != (run, write.stamp):
             self._sightings[node] = _Sighting(now_s, run, write.stamp)
             while len(self._sightings) > MAX_TRACKED_NODES:
                 self._sightings.popitem(last=False)
             return False
         # Detecting a lost link takes longer when latency is high.
         is_high_latency = write.body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
-        return now_s - first_sighting.at_s >= MIN_SIGHTING_GAP_S + is_high_latency * (
-            MAX_SILENCE_S + MAX_CONNECT_S
-        )
+        return now_s - first_sighting.at_s >= MIN_SIGHTING_GAP_S + is_high_latency * (MAX_SILENCE_S + MAX_CONNECT_S)
 
 
 def _is_other_run_connected(link: connectivity_pb2.LinkState, run: str) -> bool:

@@ -27,9 +27,7 @@ class GaugePublisher(Reconciler[str]):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         config = replica.config
-        self.outbox = GaugeOutbox(
-            self.state, config.agents.gauge_interval_s, config.attention.limits()
-        )
+        self.outbox = GaugeOutbox(self.state, config.agents.gauge_interval_s, config.attention.limits())
         self._has_scanned = False
 
     def enqueue_initial(self) -> None:
@@ -78,9 +76,7 @@ class GaugePublisher(Reconciler[str]):
             return delay_s
         # After a restore, the parent may be about to return newer reports. `needs_recovery` would also suspend
         # `on_commit`, without which new reports would be compared with outdated limits.
-        return (
-            self.outbox.draft_due if self.replica.steady_clock.has_recovered() else POLL_INTERVAL_S
-        )
+        return self.outbox.draft_due if self.replica.steady_clock.has_recovered() else POLL_INTERVAL_S
 
     async def flush(self, journal: Journal) -> None:
         """Publishes every held report, and waits for the commits. Raises the errors of `Journal.submit`."""

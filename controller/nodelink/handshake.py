@@ -60,11 +60,7 @@ class ConnectionRejected(Exception):
     """Raised to reject an agent or relay. Carries the contents of the goodbye frame."""
 
     def __init__(
-        self,
-        reason: nodelink_pb2.LinkEnd,
-        message: str,
-        retry_after_s: float = 0,
-        leader_address: str = "",
+        self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0, leader_address: str = ""
     ) -> None:
         super().__init__(message)
         self.reason = reason
@@ -104,17 +100,13 @@ def check_encryption_key(key: reconnect_pb2.EncryptionKey) -> None:
     if key.ByteSize() > MAX_ENCRYPTION_KEY_BYTES:
         _reject(f"encryption_key exceeds {MAX_ENCRYPTION_KEY_BYTES} bytes")
     if key.public_key and len(key.public_key) not in (X25519_BYTES, P256_BYTES):
-        _reject(
-            f"encryption_key must be {X25519_BYTES} bytes (X25519) or {P256_BYTES} bytes (P-256) long"
-        )
+        _reject(f"encryption_key must be {X25519_BYTES} bytes (X25519) or {P256_BYTES} bytes (P-256) long")
 
 
 def check_names(node: str, source: str, version: str = "") -> None:
     """Raises `ConnectionRejected` if the node ID, source ID or agent version is invalid."""
     if not is_valid_id(node):
-        _reject(
-            f"invalid node ID {node[:80]!r}: must be at most 63 lowercase letters, digits or hyphens"
-        )
+        _reject(f"invalid node ID {node[:80]!r}: must be at most 63 lowercase letters, digits or hyphens")
     if not source or len(source.encode()) > MAX_ID_BYTES:
         _reject(f"the source field must be 1 to {MAX_ID_BYTES} bytes long")
     if len(version.encode()) > MAX_ID_BYTES:
@@ -155,11 +147,7 @@ def locate_served_node(state_view: StateView, controller: str, node: str) -> Nod
             REJECTED_RETRY_S,
         )
     if not exists(state_view, placement.domain, subject):
-        status = (
-            f"retired with domain {placement.domain}"
-            if is_retired(state_view, placement.domain)
-            else "deleted"
-        )
+        status = f"retired with domain {placement.domain}" if is_retired(state_view, placement.domain) else "deleted"
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_UNKNOWN_NODE,
             f"node {node} was {status}, and node IDs cannot be reused; assign the node a new ID",
@@ -182,9 +170,7 @@ class OpenEnrollment:
     #: Returns whether the controller is disconnected from its parent and lacks the autonomy to create nodes.
     lacks_autonomy: Callable[[], bool] = lambda: False
 
-    def check(
-        self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float
-    ) -> NodePlacement:
+    def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> NodePlacement:
         """Checks that an unknown node may enroll now, and returns the domain in which it will be created.
 
         Raises:
@@ -263,9 +249,7 @@ class OpenEnrollment:
                 ),
             )
         except AlreadyExists as error:
-            raise ConnectionRejected(
-                nodelink_pb2.LINK_END_UNKNOWN_NODE, str(error), REJECTED_RETRY_S
-            ) from error
+            raise ConnectionRejected(nodelink_pb2.LINK_END_UNKNOWN_NODE, str(error), REJECTED_RETRY_S) from error
 
 
 def _draft_enrollment(
@@ -279,12 +263,8 @@ def _draft_enrollment(
     """Writes the records for a new node, its pinned key, and the audit entry."""
     identity = proposal.identity
     principal = f"node:{hello.node}"
-    draft_enrolled_node(
-        proposal, principal, identity.domain, hello.node, node_pb2.NodeSpec(), is_relay=is_relay
-    )
-    draft_pin(
-        proposal, identity.domain, hello.node, hello.public_key, encryption_key, certificate_owner
-    )
+    draft_enrolled_node(proposal, principal, identity.domain, hello.node, node_pb2.NodeSpec(), is_relay=is_relay)
+    draft_pin(proposal, identity.domain, hello.node, hello.public_key, encryption_key, certificate_owner)
     write_audit(
         proposal,
         audit_pb2.AuditRecord(

@@ -10,12 +10,7 @@ from collections import OrderedDict
 from typing import Any
 
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.lifecycle.stages import (
-    ISOLATED,
-    TRANSITIONS,
-    LifecycleTrigger,
-    get_lifecycle_stage,
-)
+from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.state_view import StateView, exists, timestamp
 from controller.replica.journal import Journal
@@ -44,9 +39,7 @@ DEDUP_WINDOW_S = 600.0
 MAX_DEDUP_ENTRIES = 10_000
 
 #: The quarantine exit condition for a node whose backlog was rejected.
-EXIT_CONDITION = (
-    "the agent's state directory has been verified, or has been discarded along with its key"
-)
+EXIT_CONDITION = "the agent's state directory has been verified, or has been discarded along with its key"
 
 
 class IncidentRecorder:
@@ -58,12 +51,7 @@ class IncidentRecorder:
         self._caller_limiters: OrderedDict[str, TokenBucket] = OrderedDict()
 
     async def record(
-        self,
-        journal: Journal,
-        domain: str,
-        node: str,
-        incident: reconnect_pb2.ReconnectIncident,
-        now_s: float,
+        self, journal: Journal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident, now_s: float
     ) -> bool:
         """Records `incident` for `node` unless it is a duplicate or rate-limited. Returns whether it was recorded."""
         if not self._admit(node, incident, now_s):
@@ -72,11 +60,7 @@ class IncidentRecorder:
         return True
 
     async def audit(
-        self,
-        journal: Journal,
-        caller: Identity,
-        incident: reconnect_pb2.ReconnectIncident,
-        now_s: float,
+        self, journal: Journal, caller: Identity, incident: reconnect_pb2.ReconnectIncident, now_s: float
     ) -> None:
         """Writes only an audit entry, for a `caller` that is not one of this controller's nodes. Rate limits apply."""
         if self._admit(str(caller), incident, now_s):
@@ -106,9 +90,7 @@ class IncidentRecorder:
         self, journal: Journal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
     ) -> None:
         """Records `incident` for a rejected backlog and quarantines `node`. This is never rate-limited."""
-        await commit(
-            journal, lambda proposal: _draft_backlog_rejection(proposal, domain, node, incident)
-        )
+        await commit(journal, lambda proposal: _draft_backlog_rejection(proposal, domain, node, incident))
 
     async def resolve(self, journal: Journal, domain: str, node: str) -> None:
         """Resolves the node's open incident, if any, after a successful reconnect."""
@@ -122,13 +104,9 @@ def _put_lru(table: OrderedDict[Any, Any], key: object, value: object) -> None:
         table.popitem(last=False)
 
 
-def find_open_incident(
-    state_view: StateView, domain: str, node: str
-) -> reconnect_pb2.ReconnectIncident | None:
+def find_open_incident(state_view: StateView, domain: str, node: str) -> reconnect_pb2.ReconnectIncident | None:
     """Returns the last incident of a node, or None if there is none or it is resolved."""
-    incident: reconnect_pb2.ReconnectIncident | None = RECONNECT_INCIDENT.read(
-        state_view, domain, f"nodes/{node}"
-    )
+    incident: reconnect_pb2.ReconnectIncident | None = RECONNECT_INCIDENT.read(state_view, domain, f"nodes/{node}")
     return None if incident is None or incident.HasField("resolve_time") else incident
 
 
@@ -176,9 +154,7 @@ def draft_resolution(
     )
 
 
-def _draft_incident(
-    proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
-) -> None:
+def _draft_incident(proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident) -> None:
     subject, controller = f"nodes/{node}", proposal.identity.controller
     if not exists(proposal, domain, subject):
         return
@@ -247,6 +223,4 @@ def _draft_backlog_rejection(
         exit_condition=EXIT_CONDITION,
         decided_by=principal,
     )
-    proposal.write(
-        *key, apply_transition(lifecycle, request, proposal.wall_ms), principal=principal
-    )
+    proposal.write(*key, apply_transition(lifecycle, request, proposal.wall_ms), principal=principal)

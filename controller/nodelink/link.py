@@ -36,9 +36,7 @@ LEAVE_GRACE_S = 5.0
 MAX_FRAME_BYTES = 1024 * 1024
 
 #: Small frames that bypass large transfers and the flow control window.
-_URGENT_KINDS = frozenset(
-    {"heartbeat_ack", "heartbeat_timing", "report_ack", "attestation_challenge"}
-)
+_URGENT_KINDS = frozenset({"heartbeat_ack", "heartbeat_timing", "report_ack", "attestation_challenge"})
 
 #: Frames that have no effect on the node. They omit the fence, which is constant for a stream, to save bandwidth.
 _UNFENCED_KINDS = frozenset({"heartbeat_ack", "fragment", "receipt"})
@@ -210,19 +208,13 @@ class Link:
         if self.disconnect_grant is None:
             return None
         granted_s, reconnect_s = self.disconnect_grant
-        stayed_connected = self.heard_s - granted_s > LEAVE_GRACE_S + 2 * (
-            self.rtt_s or self.handshake_rtt_s
-        )
+        stayed_connected = self.heard_s - granted_s > LEAVE_GRACE_S + 2 * (self.rtt_s or self.handshake_rtt_s)
         return None if stayed_connected else reconnect_s
 
     def has_completed_scheduled_connection(self) -> bool:
         """Returns whether the link closed because a scheduled connection completed normally."""
         close_reason = self.end_reason
-        if (
-            close_reason is None
-            or not close_reason.is_transition
-            or close_reason.reason == "agent_stopped"
-        ):
+        if close_reason is None or not close_reason.is_transition or close_reason.reason == "agent_stopped":
             return False
         return self.next_connection_s() is not None
 
@@ -241,9 +233,7 @@ class Link:
         if not self.is_open:
             return False
         if len(self._outbox) >= MAX_OUTBOX_FRAMES:
-            message = (
-                f"send queue is full ({MAX_OUTBOX_FRAMES} frames): the agent is reading too slowly"
-            )
+            message = f"send queue is full ({MAX_OUTBOX_FRAMES} frames): the agent is reading too slowly"
             self.close(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
             return False
         if frame.HasField("command") or frame.heartbeat_ack.nonce:
@@ -295,9 +285,7 @@ class Link:
         """Wakes the sender of a closed link, and cancels it if the goodbye frame is not sent in time."""
         self._wake_sender.set()
         if self._task is not None:
-            self._cancel_timer = asyncio.get_running_loop().call_later(
-                GOODBYE_GRACE_S, self._task.cancel
-            )
+            self._cancel_timer = asyncio.get_running_loop().call_later(GOODBYE_GRACE_S, self._task.cancel)
 
     def mark_disconnected(self, reason: LinkCloseReason) -> None:
         """Marks the link as closed by the agent. No goodbye frame is sent."""

@@ -24,12 +24,7 @@ from controller.nodelink.drift_correction import DriftCorrector
 from controller.nodelink.duplicate_agents import DuplicateAgents
 from controller.nodelink.fences import FenceGuard
 from controller.nodelink.gauges import GaugePublisher
-from controller.nodelink.handshake import (
-    ENROLLMENTS_BURST,
-    ENROLLMENTS_PER_S,
-    ConnectionRejected,
-    OpenEnrollment,
-)
+from controller.nodelink.handshake import ENROLLMENTS_BURST, ENROLLMENTS_PER_S, ConnectionRejected, OpenEnrollment
 from controller.nodelink.incidents import IncidentRecorder
 from controller.nodelink.link import MAX_FRAME_BYTES, ConnectionAttempt, Link
 from controller.nodelink.links import Links
@@ -62,10 +57,7 @@ class LinkManager:
     """The shared state of one replica's links. `journal` is set while agents are served."""
 
     def __init__(
-        self,
-        replica: Replica,
-        blobs: BlobStore,
-        authenticator: CertificateAuthenticator | None = None,
+        self, replica: Replica, blobs: BlobStore, authenticator: CertificateAuthenticator | None = None
     ) -> None:
         agents = replica.config.agents
         self.replica = replica
@@ -74,9 +66,7 @@ class LinkManager:
         self.authenticator = authenticator
         self.controller = replica.config.controller.id
         lease_ttl_s = replica.config.log.lease_ttl_s
-        timing = LinkTiming(
-            0, agents.heartbeat_interval_s, agents.max_heartbeats_per_s, lease_ttl_s
-        )
+        timing = LinkTiming(0, agents.heartbeat_interval_s, agents.max_heartbeats_per_s, lease_ttl_s)
         self.links = Links(agents.max_links, timing)
         self.dispatcher = Dispatcher(replica, self.links)
         self.connectivity = ConnectivityRecorder(replica, self.links)
@@ -86,9 +76,7 @@ class LinkManager:
             replica.state,
             lambda: is_autonomy_restricted(replica, OPERATE),
         )
-        self.admission = AdmissionQueue(
-            self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s
-        )
+        self.admission = AdmissionQueue(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
         #: Limits concurrent replays of large backlogs. Slots are granted in FIFO order.
         self.replay_slots = asyncio.Semaphore(agents.max_replays)
         self.suspended_replays = SuspendedReplays()
@@ -150,9 +138,7 @@ class LinkManager:
             fencing_token=self.journal.fencing_token if self.journal is not None else 0,
         )
 
-    def evict_previous_link(
-        self, hello: nodelink_pb2.AgentHello, attempt: ConnectionAttempt
-    ) -> None:
+    def evict_previous_link(self, hello: nodelink_pb2.AgentHello, attempt: ConnectionAttempt) -> None:
         """Prepares for a new link by closing the node's previous link, if any.
 
         A connection from the same agent run always replaces the previous link. An agent uses one stream at a time,
@@ -182,21 +168,15 @@ class LinkManager:
             if same_run:
                 path = f"through relay {attempt.relay}" if attempt.relay else "directly"
                 message = f"node {existing_link.node} has reconnected {path}"
-                existing_link.close(
-                    nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False
-                )
+                existing_link.close(nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False)
             else:
                 message = "the connection was replaced by a newer connection from the same node"
-                existing_link.close(
-                    nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_transition=False
-                )
+                existing_link.close(nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_transition=False)
             existing_link.save_for_next_link()
             self.suspended_fragments.suspend(existing_link.node, existing_link.flow.reassembler)
             self.links.remove(existing_link)
             self.dispatcher.link_closed(existing_link)
-            self.connectivity.record_disconnect(
-                existing_link.node, Disconnect("connection_lost", message)
-            )
+            self.connectivity.record_disconnect(existing_link.node, Disconnect("connection_lost", message))
             self.attestation.link_closed(existing_link)
         self.check_capacity(hello.node)
 
@@ -205,8 +185,7 @@ class LinkManager:
         if self.links.is_full and self.links.get(node) is None:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
-                f"the controller has reached its limit of {len(self.links)} connected nodes "
-                "(agents.max_links)",
+                f"the controller has reached its limit of {len(self.links)} connected nodes (agents.max_links)",
                 BUSY_RETRY_S,
             )
 

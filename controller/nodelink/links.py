@@ -60,9 +60,7 @@ class Links:
 
     def is_alive(self, link: Link, now_s: float) -> bool:
         """Returns whether the link is open and has not exceeded its idle timeout."""
-        return link.is_open and (
-            now_s - link.heard_s <= link.allowed_silence_s or now_s <= link.grace_until_s
-        )
+        return link.is_open and (now_s - link.heard_s <= link.allowed_silence_s or now_s <= link.grace_until_s)
 
     def add(self, link: Link) -> None:
         """Adds a link for a node that does not already have one."""
@@ -70,9 +68,7 @@ class Links:
         link.on_close = self._closing.defer
         self._schedule_idle_check(link)
         if link.relayed_certificate is not None:
-            self._certificate_deadlines.put(
-                link.node, link.relayed_certificate.not_after.timestamp()
-            )
+            self._certificate_deadlines.put(link.node, link.relayed_certificate.not_after.timestamp())
         if link.interval_s != self._settled_interval_s:
             self._settled_interval_s = None
 
@@ -107,9 +103,7 @@ class Links:
 
     def _schedule_idle_check(self, link: Link) -> None:
         # Leave out the allowance for latency, which can shrink at any time.
-        self._idle_deadlines.put(
-            link.node, max(link.heard_s + link.silence_limit_s, link.grace_until_s)
-        )
+        self._idle_deadlines.put(link.node, max(link.heard_s + link.silence_limit_s, link.grace_until_s))
 
     def _pop_due_links(self, deadlines: DeadlineQueue[str], now_s: float) -> list[Link]:
         return [self._links[node] for node in deadlines.pop_all_due(now_s)]

@@ -11,11 +11,7 @@ from functools import partial
 from typing import Final
 
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.permits import (
-    Changes,
-    PermitDrafter,
-    is_permit_outdated,
-)
+from controller.fleet.assignment.permits import Changes, PermitDrafter, is_permit_outdated
 from controller.nodelink.link import Link
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -51,9 +47,7 @@ class PermitKeeper:
     def is_due(self, *, is_idle: bool) -> bool:
         """Returns whether to call `commit` now. `is_idle` is whether no other node is about to be reviewed."""
         return bool(self.pending) and (
-            is_idle
-            or len(self.pending) >= PERMITS_PER_COMMIT
-            or time.monotonic() >= self._next_commit_s
+            is_idle or len(self.pending) >= PERMITS_PER_COMMIT or time.monotonic() >= self._next_commit_s
         )
 
     async def commit(self, journal: Journal) -> None:

@@ -32,10 +32,7 @@ class PlannedApply(NamedTuple):
 
 
 async def record_planned_updates(
-    journal: Journal,
-    state_view: StateView,
-    desired_states: DesiredStates,
-    applies: Iterable[PlannedApply],
+    journal: Journal, state_view: StateView, desired_states: DesiredStates, applies: Iterable[PlannedApply]
 ) -> None:
     """Commits the updates that may change pinned measurements. Await this before sending the updates to the nodes.
 
@@ -91,14 +88,10 @@ def _restrict_to_pinned(pinned_registers: frozenset[str], update: Update) -> Upd
     """
     declarable_registers = pinned_registers - {CONFIGURATION}
     registers = [
-        measurement
-        for measurement in update.measurements.registers
-        if measurement.register in declarable_registers
+        measurement for measurement in update.measurements.registers if measurement.register in declarable_registers
     ]
     if CONFIGURATION in pinned_registers and (update.config_hash or update.is_removal):
-        registers.append(
-            attestation_pb2.RegisterValue(register=CONFIGURATION, value=update.config_hash)
-        )
+        registers.append(attestation_pb2.RegisterValue(register=CONFIGURATION, value=update.config_hash))
     files = list(update.measurements.files) if FILES in pinned_registers else []
     update.ClearField("measurements")
     if registers or files:

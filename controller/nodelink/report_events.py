@@ -24,12 +24,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.event_limits import (
-    MAX_NAME_LENGTH,
-    MAX_TEXT_LENGTH,
-    MAX_VALUE_LENGTH,
-    MAX_VALUES,
-)
+from souverix.trust.event_limits import MAX_NAME_LENGTH, MAX_TEXT_LENGTH, MAX_VALUE_LENGTH, MAX_VALUES
 from souverix.v1 import observation_pb2
 
 #: Minimum interval between writes of a node's drop counters, so that they cannot flood the log. Reports that must be
@@ -70,9 +65,7 @@ def sanitize_report(report: nodelink_pb2.Report) -> CheckedReport:
 
 def get_latest_snapshot_sequences(reports: Iterable[CheckedReport]) -> set[int]:
     """Returns the sequence numbers of the latest state report and the latest inventory report."""
-    latest_by_aspect = {
-        entry.aspect: entry.report.sequence for entry in reports if entry.aspect != LOCAL_EVENT
-    }
+    latest_by_aspect = {entry.aspect: entry.report.sequence for entry in reports if entry.aspect != LOCAL_EVENT}
     return set(latest_by_aspect.values())
 
 
@@ -144,18 +137,12 @@ def draft_reports(
         aspect = entry.aspect
         if aspect == ACTUAL_STATE:
             set_time(entry.report.actual_state.runtime.last_heartbeat_time, now_ms)
-            aspect = gauges.select_aspect(
-                proposal, domain, subject, source, entry.report.actual_state
-            )
+            aspect = gauges.select_aspect(proposal, domain, subject, source, entry.report.actual_state)
         elif aspect == INVENTORY:
-            preserve_first_hardware(
-                entry.report.inventory, INVENTORY.read(proposal, domain, subject)
-            )
+            preserve_first_hardware(entry.report.inventory, INVENTORY.read(proposal, domain, subject))
         body, paid_ms = getattr(entry.report, entry.aspect), math.ceil(account.paid_until_ms)
         report_marker = (source, sequence, max(1, paid_ms))
-        proposal.write(
-            domain, subject, aspect, body, principal=f"node:{node}", report=report_marker
-        )
+        proposal.write(domain, subject, aspect, body, principal=f"node:{node}", report=report_marker)
     counts.write(source)
     return result
 
@@ -174,9 +161,7 @@ def last_report_sequence(state_view: StateView, domain: str, node: str, source: 
     ]
     if (held := find_held_report(state_view, domain, subject)) is not None:
         events.append(held.event())
-    return max(
-        (event.report_sequence for event in events if event.report_source == source), default=0
-    )
+    return max((event.report_sequence for event in events if event.report_source == source), default=0)
 
 
 class _DropCounters:
@@ -216,9 +201,7 @@ class _DropCounters:
             set_time(self._counts.last_time, self._proposal.wall_ms)
             principal = f"controller:{self._proposal.identity.controller}"
             report_marker = (source, self._last_sequence, 0)
-            self._proposal.write(
-                *self._key, self._counts, principal=principal, report=report_marker
-            )
+            self._proposal.write(*self._key, self._counts, principal=principal, report=report_marker)
 
 
 def _is_within_limits(event: observation_pb2.LocalEvent) -> bool:

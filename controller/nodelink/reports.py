@@ -35,13 +35,7 @@ from controller.nodelink.report_events import (
     get_latest_snapshot_sequences,
     sanitize_report,
 )
-from controller.replica.blobs import (
-    DIGEST_PATTERN,
-    MAX_CHUNK_BYTES,
-    BlobStore,
-    InvalidChunk,
-    StoreFull,
-)
+from controller.replica.blobs import DIGEST_PATTERN, MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
 from controller.replica.journal import Journal
 from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
@@ -232,9 +226,7 @@ class ReportIntake:
             OSError: If the blob store cannot be read.
         """
         reporter = Reporter(self._link.domain, self._link.node, self._link.source)
-        draft = partial(
-            draft_reports, budgets=self._budgets, reporter=reporter, gauges=self._gauges
-        )
+        draft = partial(draft_reports, budgets=self._budgets, reporter=reporter, gauges=self._gauges)
         while True:
             await self._wake_event.wait()
             self._wake_event.clear()
@@ -245,9 +237,7 @@ class ReportIntake:
             if any(entry.report.inventory.blobs for entry in batch):
                 await self._blobs.additions.wait_until_replicated()
             await wait_for_log_space(self._storage)
-            newest_sequences = get_latest_snapshot_sequences(
-                pending.checked for pending in self._pending
-            )
+            newest_sequences = get_latest_snapshot_sequences(pending.checked for pending in self._pending)
             result = await commit(journal, partial(draft, reports=batch, newest=newest_sequences))
             if result.reports:
                 self._acknowledge(batch[: result.reports])
@@ -269,10 +259,7 @@ class ReportIntake:
             if pending.missing is not None:
                 continue
             digests = get_inventory_chunk_digests(pending.checked.report.inventory)
-            if (
-                len(self._requested_digests) + len(digests) > MAX_REQUESTED_CHUNKS
-                and self._requested_digests
-            ):
+            if len(self._requested_digests) + len(digests) > MAX_REQUESTED_CHUNKS and self._requested_digests:
                 return
             missing_chunks = await self._blobs.missing_for_owners(
                 ContentClaim(self._link.domain, chunk_digest) for chunk_digest in digests
@@ -289,8 +276,7 @@ class ReportIntake:
         if not self._deferred_digests:
             log_fields = {"node": self._link.node, "error": cause}
             _log.warning(
-                "blob upload postponed: the blob store is full or the node exceeded its upload budget",
-                extra=log_fields,
+                "blob upload postponed: the blob store is full or the node exceeded its upload budget", extra=log_fields
             )
             asyncio.get_running_loop().call_later(max(wait_s, CHUNK_RETRY_S), self._request_again)
         self._deferred_digests[digest] = None
@@ -343,9 +329,7 @@ def _check_chunks(report: nodelink_pb2.Report) -> None:
         )
     for digest in digests:
         if not DIGEST_PATTERN.fullmatch(digest):
-            raise LinkProtocolError(
-                f"report {report.sequence} contains an invalid digest {digest[:80]!r}"
-            )
+            raise LinkProtocolError(f"report {report.sequence} contains an invalid digest {digest[:80]!r}")
 
 
 def _decompress(chunk: nodelink_pb2.ValueChunk) -> bytes:

@@ -32,10 +32,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     """Serves agent streams while `run` is active."""
 
     def __init__(
-        self,
-        replica: Replica,
-        blobs: BlobStore,
-        authenticator: CertificateAuthenticator | None = None,
+        self, replica: Replica, blobs: BlobStore, authenticator: CertificateAuthenticator | None = None
     ) -> None:
         """Creates the service. If `authenticator` is set, every agent key must be bound to its node certificate."""
         self._replica = replica
@@ -43,9 +40,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self.links = self.link_manager.links
         if authenticator is not None:
             scan = SlicedScan(self._recheck_relayed_certificate)
-            authenticator.on_recheck.append(
-                lambda: scan.add(link for link in self.links if link.relayed_certificate)
-            )
+            authenticator.on_recheck.append(lambda: scan.add(link for link in self.links if link.relayed_certificate))
 
     async def run(self, journal: Journal) -> None:
         """Serves agents until the leadership term ends, and then closes all links."""
@@ -65,16 +60,12 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     tasks.create_task(self._sweep(journal))
         finally:
             link_manager.journal = None
-            self.links.close_all(
-                nodelink_pb2.LINK_END_NOT_LEADER, "leader_lost", NOT_LEADER_MESSAGE
-            )
+            self.links.close_all(nodelink_pb2.LINK_END_NOT_LEADER, "leader_lost", NOT_LEADER_MESSAGE)
 
     def stop(self) -> None:
         """Closes all links for process shutdown."""
         self.link_manager.journal = None
-        self.links.close_all(
-            nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller is shutting down"
-        )
+        self.links.close_all(nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller is shutting down")
 
     async def Connect(  # noqa: N802 name defined by the gRPC service
         self, request_iterator: AsyncIterator[Request], context: Any
@@ -142,17 +133,9 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 self._on_lifecycle_change(link)
                 continue
             placement = find_node_placement(self._replica.state, key.subject)
-            if (
-                placement is None
-                or placement.domain != link.domain
-                or placement.epoch != link.fence.placement_epoch
-            ):
+            if placement is None or placement.domain != link.domain or placement.epoch != link.fence.placement_epoch:
                 new_domain = placement.domain if placement else "(unknown)"
-                link.close(
-                    nodelink_pb2.LINK_END_MOVED,
-                    "moved",
-                    f"node {link.node} has moved to domain {new_domain}",
-                )
+                link.close(nodelink_pb2.LINK_END_MOVED, "moved", f"node {link.node} has moved to domain {new_domain}")
             elif not exists(self._replica.state, placement.domain, key.subject):
                 message = f"node {link.node} was deleted"
                 link.close(nodelink_pb2.LINK_END_UNKNOWN_NODE, "deleted", message)

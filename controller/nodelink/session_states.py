@@ -61,8 +61,7 @@ TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
         SessionState.LIVE, "there is nothing to reconcile"
     ),
     (SessionState.CHALLENGED, SessionTrigger.PROVED_WITH_BACKLOG): Transition(
-        SessionState.ADMITTED,
-        "the session is locked: no commands are sent until the backlog is applied",
+        SessionState.ADMITTED, "the session is locked: no commands are sent until the backlog is applied"
     ),
     (SessionState.CHALLENGED, SessionTrigger.PROVED_ISOLATED): Transition(
         SessionState.QUARANTINED, "an operator has not released the node yet"
@@ -74,19 +73,16 @@ TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
         SessionState.REPLAYING, "replay slots are granted in arrival order, so that no node starves"
     ),
     (SessionState.REPLAYING, SessionTrigger.CHUNK_STAGED): Transition(
-        SessionState.REPLAYING,
-        "staged reports are not applied until the final signature is verified",
+        SessionState.REPLAYING, "staged reports are not applied until the final signature is verified"
     ),
     (SessionState.REPLAYING, SessionTrigger.END_VERIFIED): Transition(
         SessionState.RECONCILING, "the backlog is authentic and in order, so it can be applied"
     ),
     (SessionState.REPLAYING, SessionTrigger.VIOLATION): Transition(
-        SessionState.QUARANTINED,
-        "the staged reports are discarded, and an operator must investigate",
+        SessionState.QUARANTINED, "the staged reports are discarded, and an operator must investigate"
     ),
     (SessionState.RECONCILING, SessionTrigger.MORE_BACKLOG): Transition(
-        SessionState.ADMITTED,
-        "a large backlog is replayed in parts, so that other nodes can use the slot",
+        SessionState.ADMITTED, "a large backlog is replayed in parts, so that other nodes can use the slot"
     ),
     (SessionState.RECONCILING, SessionTrigger.BACKLOG_APPLIED): Transition(
         SessionState.LIVE, "the session is unlocked, and commands can be sent"
@@ -96,8 +92,7 @@ TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
     ),
     **{
         (state, SessionTrigger.LOST): Transition(
-            SessionState.ENDED,
-            "staged reports are retained temporarily, so that the replay can resume",
+            SessionState.ENDED, "staged reports are retained temporarily, so that the replay can resume"
         )
         for state in (SessionState.ADMITTED, SessionState.REPLAYING)
     },

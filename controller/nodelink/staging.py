@@ -93,13 +93,10 @@ class StagedBacklog:
         if chunk.number < self.next_chunk:
             if chunk.number and self._chunk_heads[chunk.number - 1] == chunk.chain_hash:
                 return False
-            raise BacklogViolation(
-                "CHUNK_REPEATED", f"backlog chunk {chunk.number} was resent with different content"
-            )
+            raise BacklogViolation("CHUNK_REPEATED", f"backlog chunk {chunk.number} was resent with different content")
         if chunk.number > self.next_chunk:
             raise BacklogViolation(
-                "CHUNK_MISSING",
-                f"backlog chunk is out of sequence: expected {self.next_chunk}, got {chunk.number}",
+                "CHUNK_MISSING", f"backlog chunk is out of sequence: expected {self.next_chunk}, got {chunk.number}"
             )
         size_bytes = sum(map(len, chunk.reports))
         self._check_limits(chunk, size_bytes)
@@ -120,10 +117,7 @@ class StagedBacklog:
         return True
 
     def verify_final_signature(
-        self,
-        chunk: nodelink_pb2.ReplayChunk,
-        token: bytes,
-        is_signed: Callable[[bytes, bytes], bool],
+        self, chunk: nodelink_pb2.ReplayChunk, token: bytes, is_signed: Callable[[bytes, bytes], bool]
     ) -> None:
         """Verifies the final signature, which covers all staged reports. Raises `BacklogViolation` if it is invalid."""
         message = replay_end_message(token, self.last, chunk.remaining_reports, self.head)
@@ -133,9 +127,7 @@ class StagedBacklog:
                 f"the backlog ending at report {self.last} is not signed with the node's key for this session",
             )
 
-    def verify_custody_signature(
-        self, signature: bytes, is_signed: Callable[[bytes, bytes], bool]
-    ) -> None:
+    def verify_custody_signature(self, signature: bytes, is_signed: Callable[[bytes, bytes], bool]) -> None:
         """Verifies the agent's signature on a relay-buffered batch. Raises `BacklogViolation` if it is invalid."""
         if not is_signed(custody_message(self.last, self.head), signature):
             raise BacklogViolation(
@@ -146,22 +138,15 @@ class StagedBacklog:
     def _check_limits(self, chunk: nodelink_pb2.ReplayChunk, size_bytes: int) -> None:
         if size_bytes > MAX_CHUNK_BYTES:
             raise BacklogViolation(
-                "OVERSIZED",
-                f"backlog chunk {chunk.number} is too large: {size_bytes} bytes (limit {MAX_CHUNK_BYTES})",
+                "OVERSIZED", f"backlog chunk {chunk.number} is too large: {size_bytes} bytes (limit {MAX_CHUNK_BYTES})"
             )
-        if (
-            len(self.reports) + len(chunk.reports) > MAX_REPORTS
-            or self.size + size_bytes > MAX_BYTES + MAX_CHUNK_BYTES
-        ):
+        if len(self.reports) + len(chunk.reports) > MAX_REPORTS or self.size + size_bytes > MAX_BYTES + MAX_CHUNK_BYTES:
             raise BacklogViolation(
                 "OVERSIZED",
-                f"backlog chunk {chunk.number} exceeds the replay limit of {MAX_REPORTS} reports or "
-                f"{MAX_BYTES} bytes",
+                f"backlog chunk {chunk.number} exceeds the replay limit of {MAX_REPORTS} reports or {MAX_BYTES} bytes",
             )
         if not chunk.reports and not chunk.signature:
-            raise BacklogViolation(
-                "CHUNK_EMPTY", f"backlog chunk {chunk.number} has neither reports nor a signature"
-            )
+            raise BacklogViolation("CHUNK_EMPTY", f"backlog chunk {chunk.number} has neither reports nor a signature")
 
     def _check_order(self, chunk: nodelink_pb2.ReplayChunk) -> None:
         for expected_sequence, encoded_report in enumerate(chunk.reports, self.last + 1):
@@ -169,8 +154,7 @@ class StagedBacklog:
                 report = nodelink_pb2.Report.FromString(encoded_report)
             except DecodeError as error:
                 raise BacklogViolation(
-                    "UNDECODABLE",
-                    f"failed to decode report {expected_sequence} in backlog chunk {chunk.number}",
+                    "UNDECODABLE", f"failed to decode report {expected_sequence} in backlog chunk {chunk.number}"
                 ) from error
             if report.sequence != expected_sequence:
                 raise BacklogViolation(
@@ -197,9 +181,7 @@ class SuspendedReplays:
         if staged_backlog.reports:
             self._by_node[staged_backlog.node] = (now_s, staged_backlog)
             self._size_bytes += staged_backlog.size
-        while self._by_node and (
-            self._size_bytes > MAX_SUSPENDED_BYTES or self._compute_earliest_expiry_s() < now_s
-        ):
+        while self._by_node and (self._size_bytes > MAX_SUSPENDED_BYTES or self._compute_earliest_expiry_s() < now_s):
             self._drop(next(iter(self._by_node)))
 
     def resume(self, node: str, source: str, first_sequence: int, now_s: float) -> StagedBacklog:

@@ -55,7 +55,5 @@ class StrayAgents:
                 yield signal
 
     def _expire(self, now_s: float) -> None:
-        while (oldest := next(iter(self._calls), "")) and self._calls[oldest][
-            1
-        ] < now_s - RETENTION_S:
+        while (oldest := next(iter(self._calls), "")) and self._calls[oldest][1] < now_s - RETENTION_S:
             del self._calls[oldest]

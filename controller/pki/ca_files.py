@@ -61,16 +61,10 @@ def unpublished_file(config: ControllerConfig, state: FederationState) -> CaFile
     return None if read_domain_trust(state, config.controller.domain) else _configured_file(config)
 
 
-def find_ca_mismatches(
-    config: ControllerConfig, state: FederationState
-) -> Iterator[ConfigMismatch]:
+def find_ca_mismatches(config: ControllerConfig, state: FederationState) -> Iterator[ConfigMismatch]:
     """Yields a mismatch if the configured file contains a CA that was never recorded in the event log."""
     file, trust = _configured_file(config), read_domain_trust(state, config.controller.domain)
-    if (
-        file
-        and trust
-        and any(map(trust.is_foreign_key, _read_key_hashes(file, read_file_version(file.path))))
-    ):
+    if file and trust and any(map(trust.is_foreign_key, _read_key_hashes(file, read_file_version(file.path)))):
         yield ConfigMismatch(
             "trust.certificate_authority",
             f"{file.path} contains a CA for {file.domain} that is not in the event log; the event log "
@@ -97,9 +91,7 @@ def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple
         domain_cas = [ca for ca in certificates if certificate_identity(ca).domain == file.domain]
         if credentials is not None:
             current = credentials.current
-            position = TreePosition(
-                current.path, current.roots, [*current.roots, *current.ca_chain, *certificates]
-            )
+            position = TreePosition(current.path, current.roots, [*current.roots, *current.ca_chain, *certificates])
             for certificate in domain_cas:
                 check_position(certificate, position)
     except TrustError as error:

@@ -68,13 +68,9 @@ class CertificateInventory:
             *self._clients,
         ]
 
-    def _iter_own_certificates(
-        self, credentials: ReloadedCredentials
-    ) -> Iterator[CertificateSignal]:
+    def _iter_own_certificates(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
         controller = self._config.controller
-        inspect_command = (
-            f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
-        )
+        inspect_command = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
         leaf = credentials.current.leaf
         yield CertificateSignal(
             controller.domain,
@@ -87,14 +83,11 @@ class CertificateInventory:
         for certificate in credentials.current.ca_chain:
             yield _describe_ca(certificate, inspect_command)
 
-    def _iter_child_cas(
-        self, authenticator: CertificateAuthenticator
-    ) -> Iterator[CertificateSignal]:
+    def _iter_child_cas(self, authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
         for domain in self._children().values():
             if published := authenticator.published_cas(domain):
                 yield _describe_ca(
-                    max(published, key=lambda ca: ca.not_valid_after_utc),
-                    f"souverixctl get rotation {domain}",
+                    max(published, key=lambda ca: ca.not_valid_after_utc), f"souverixctl get rotation {domain}"
                 )
 
 

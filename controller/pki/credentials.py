@@ -28,19 +28,13 @@ class _OwnCredentials(ReloadedCredentials):
     def __init__(self, stored_files: TrustFiles, configured_files: TrustFiles) -> None:
         self._stored_files = stored_files
         self._configured_files = configured_files
-        Reloaded.__init__(
-            self, self._read_newer, *astuple(stored_files), *astuple(configured_files)
-        )
+        Reloaded.__init__(self, self._read_newer, *astuple(stored_files), *astuple(configured_files))
 
     def _read_newer(self) -> Credentials:
         """Reads the certificate in the key store, unless an operator has since issued a newer configured
         certificate.
         """
-        roots = (
-            self._stored_files.roots
-            if self._stored_files.roots.exists()
-            else self._configured_files.roots
-        )
+        roots = self._stored_files.roots if self._stored_files.roots.exists() else self._configured_files.roots
         stored_files, configured_files = (
             replace(self._stored_files, roots=roots),
             replace(self._configured_files, roots=roots),
@@ -55,11 +49,7 @@ class _OwnCredentials(ReloadedCredentials):
             return credentials
         with suppress(FilesUnusable):
             credentials = stored_files.read()
-            if (
-                not _validity_start(credentials)
-                < _validity_start(configured_credentials)
-                <= utc_now()
-            ):
+            if not _validity_start(credentials) < _validity_start(configured_credentials) <= utc_now():
                 self.files = stored_files
                 return credentials
         self.files = configured_files
@@ -84,11 +74,7 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
     except (FilesUnusable, CertificateRejected) as error:
         raise ConfigError(f"tls: {error}") from error
     controller = config.controller
-    if (identity.kind, identity.name, identity.domain) != (
-        Kind.CONTROLLER,
-        controller.id,
-        controller.domain,
-    ):
+    if (identity.kind, identity.name, identity.domain) != (Kind.CONTROLLER, controller.id, controller.domain):
         raise ConfigError(
             f"tls: the certificate was issued to {identity}, but this is controller {controller.id} "
             f"of domain {controller.domain}"

@@ -41,18 +41,14 @@ _CONTROLLER_KEY = "souverix.controller-key.v1"
 class DomainKeys:
     """The secret decryption keys available to one replica."""
 
-    def __init__(
-        self, store: KeyStore, state: FederationState, identity: ControllerSection
-    ) -> None:
+    def __init__(self, store: KeyStore, state: FederationState, identity: ControllerSection) -> None:
         self._store, self._state, self._identity = store, state, identity
 
     @property
     def seed_entry(self) -> str:
         """The name of the key store entry from which new keys are derived. The name changes after a revocation."""
         controller = self._identity.id
-        return seed_entry_name(
-            controller, self._state.validity.restrictions.revoked_incarnation(controller)
-        )
+        return seed_entry_name(controller, self._state.validity.restrictions.revoked_incarnation(controller))
 
     @property
     def seeds(self) -> list[bytes]:
@@ -94,14 +90,7 @@ class DomainKeys:
     def find_private_key(self, name: str) -> X25519PrivateKey | None:
         """Returns the key with this name, or None if this controller does not have it."""
         key_id = name.rpartition("/")[2]
-        return next(
-            (
-                key
-                for key in self._candidates(name)
-                if encryption_key_id(key.public_key()) == key_id
-            ),
-            None,
-        )
+        return next((key for key in self._candidates(name) if encryption_key_id(key.public_key()) == key_id), None)
 
     def is_lost(self, name: str) -> bool:
         """Returns whether a key was published for one of this controller's domains but its seed has been lost."""
@@ -121,9 +110,7 @@ class DomainKeys:
             for write in self._state.siblings(wrapped_key(self._identity.domain, name)):
                 controller_key = _derive_key(seed, _CONTROLLER_KEY)
                 with suppress(InvalidTag, ValueError):  # Wrapped for a different seed.
-                    raw = hpke_suite().decrypt(
-                        write.body().ciphertext, controller_key, _WRAP_INFO + name.encode()
-                    )
+                    raw = hpke_suite().decrypt(write.body().ciphertext, controller_key, _WRAP_INFO + name.encode())
                     yield X25519PrivateKey.from_private_bytes(raw)
 
 
@@ -145,13 +132,9 @@ def new_seed() -> bytes:
 def wrap_key(name: str, key: X25519PrivateKey, controller_key: bytes) -> WrappedSecretKey:
     """Wraps the named key for another controller. Raises `ValueError` if `controller_key` is not a valid key."""
     recipient = X25519PublicKey.from_public_bytes(controller_key)
-    ciphertext = hpke_suite().encrypt(
-        key.private_bytes_raw(), recipient, _WRAP_INFO + name.encode()
-    )
+    ciphertext = hpke_suite().encrypt(key.private_bytes_raw(), recipient, _WRAP_INFO + name.encode())
     return WrappedSecretKey(controller_key=controller_key, ciphertext=ciphertext)
 
 
 def _derive_key(seed: bytes, purpose: str) -> X25519PrivateKey:
-    return X25519PrivateKey.from_private_bytes(
-        HKDF(SHA256(), 32, None, purpose.encode()).derive(seed)
-    )
+    return X25519PrivateKey.from_private_bytes(HKDF(SHA256(), 32, None, purpose.encode()).derive(seed))

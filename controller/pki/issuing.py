@@ -29,12 +29,7 @@ from souverix.trust.certificates import (
     parse_der,
     to_der,
 )
-from souverix.trust.errors import (
-    CertificateRejected,
-    FilesUnusable,
-    KeyUnreadable,
-    NameInvalid,
-)
+from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreadable, NameInvalid
 from souverix.trust.files import ReloadedCa
 from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import NamedKey
@@ -79,8 +74,7 @@ class Issuer:
             ca = self._store.load_ca(self.now()) or self._load_from_files()
         except (FilesUnusable, KeyUnreadable, CertificateRejected) as error:
             raise CaUnavailable(
-                f"failed to load the CA of domain {self.own_domain}: {error}",
-                domain=self.own_domain,
+                f"failed to load the CA of domain {self.own_domain}: {error}", domain=self.own_domain
             ) from error
         if ca.identity.domain != self.own_domain or ca.identity.is_root:
             raise CaUnavailable(
@@ -92,9 +86,7 @@ class Issuer:
 
     def _load_from_files(self) -> IssuingCa:
         if self._files is None:
-            raise FilesUnusable(
-                f"{self._store.directory} contains no CA, and ca.directory is not set"
-            )
+            raise FilesUnusable(f"{self._store.directory} contains no CA, and ca.directory is not set")
         return self._files.current(self.now())
 
     @property
@@ -110,11 +102,7 @@ class Issuer:
         rollback.
         """
         root, bundle = self.current_ca().certificates[-1], self._authenticator.trust_bundle()
-        if (
-            bundle is not None
-            and bundle.successions
-            and bundle.successions[-1].previous in bundle.roots
-        ):
+        if bundle is not None and bundle.successions and bundle.successions[-1].previous in bundle.roots:
             root = parse_der(bundle.successions[-1].previous)
         return fingerprint(root)
 
@@ -131,9 +119,7 @@ class Issuer:
         return await self.queue.run(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     async def submit(
-        self,
-        submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
-        decide: Callable[[Proposal], T],
+        self, submit: Callable[[Callable[[Proposal], T]], Awaitable[R]], decide: Callable[[Proposal], T]
     ) -> R:
         """Submits a write whose `decide` callback calls `issue` or `sign_in_decision`. The callback may run several
         times.
@@ -155,21 +141,12 @@ class Issuer:
         return leaf
 
     async def renew(
-        self,
-        public_key: object,
-        current_certificate: x509.Certificate,
-        user_lifetime: timedelta | None,
+        self, public_key: object, current_certificate: x509.Certificate, user_lifetime: timedelta | None
     ) -> x509.Certificate:
         """Renews a machine or user certificate. Raises `CaUnavailable`."""
         owner = certificate_identity(current_certificate)
         leaf = await self.sign(
-            self._issue_leaf,
-            self.current_ca(),
-            public_key,
-            owner.kind,
-            owner.name,
-            current_certificate,
-            user_lifetime,
+            self._issue_leaf, self.current_ca(), public_key, owner.kind, owner.name, current_certificate, user_lifetime
         )
         self._check_trusted(leaf)
         return leaf
@@ -194,8 +171,7 @@ class Issuer:
             )
         except (CertificateRejected, NameInvalid) as error:
             raise CaUnavailable(
-                f"the CA of domain {self.own_domain} cannot issue the certificate: {error}",
-                domain=self.own_domain,
+                f"the CA of domain {self.own_domain} cannot issue the certificate: {error}", domain=self.own_domain
             ) from error
 
     def issue_own(self, public_key: object) -> tuple[x509.Certificate, ...]:
@@ -242,9 +218,7 @@ class Issuer:
     def to_message(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
         """Builds the API message for an issued certificate and its intermediates. Raises `CaUnavailable`."""
         issued_certificate = join_pb2.IssuedCertificate(
-            certificates=[
-                to_der(certificate) for certificate in (leaf, *self.current_ca().intermediates)
-            ]
+            certificates=[to_der(certificate) for certificate in (leaf, *self.current_ca().intermediates)]
         )
         issued_certificate.expire_time.FromDatetime(leaf.not_valid_after_utc)
         return issued_certificate
@@ -288,8 +262,6 @@ def get_extra_server_names(ca: IssuingCa, leaf: x509.Certificate) -> ServerNames
     """Returns the names in a controller certificate other than those that `ca` adds by itself."""
     controller_name = get_domain_dns_name(ca.path, ca.identity.trust_domain)
     dns_names = [
-        name
-        for name in get_dns_names(leaf)
-        if name not in (controller_name, get_node_server_name(controller_name))
+        name for name in get_dns_names(leaf) if name not in (controller_name, get_node_server_name(controller_name))
     ]
     return ServerNames(dns_names, get_ip_addresses(leaf))

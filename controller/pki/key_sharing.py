@@ -133,9 +133,7 @@ class KeySharing:
         if self.signing_blocked == KEY_UNKNOWN:
             return self._signer.current
         key = self.store.shared.next_signing_key
-        is_granted = key is not None and self._state.keys.has_key(
-            self._state.controller, key.key_id
-        )
+        is_granted = key is not None and self._state.keys.has_key(self._state.controller, key.key_id)
         return None if is_granted else key
 
     async def prepare_next_key(self, journal: LeaderJournal) -> Ed25519Signer:

@@ -22,9 +22,7 @@ from cryptography import x509
 
 from controller.config.referenced_files import KEY_DIRECTORY, SHARED_KEYS_FILE
 from controller.pki.signing import Ed25519Signer
-from souverix.pkcs11.keys import (
-    read_ca_key,
-)
+from souverix.pkcs11.keys import read_ca_key
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import parse_pem, to_pem
@@ -82,9 +80,7 @@ class SharedKeys:
         }
         data = json.dumps(document, indent=1).encode()
         if len(data) > MAX_SHARED_BYTES:
-            raise KeyUnreadable(
-                f"the shared keys are too large: {len(data)} bytes (limit {MAX_SHARED_BYTES})"
-            )
+            raise KeyUnreadable(f"the shared keys are too large: {len(data)} bytes (limit {MAX_SHARED_BYTES})")
         return data
 
     @property
@@ -97,9 +93,7 @@ class SharedKeys:
         """Returns whether `key` is stored as the active signing key."""
         return self.signing_key is not None and self.signing_key.key_id == key.key_id
 
-    def with_changes(
-        self, active_key: Ed25519Signer, changes: Mapping[str, bytes | None]
-    ) -> SharedKeys:
+    def with_changes(self, active_key: Ed25519Signer, changes: Mapping[str, bytes | None]) -> SharedKeys:
         """Returns the next version, with `active_key` as its signing key. A change to None removes an entry."""
         entries = dict(self.entries)
         if entries.get(NEXT_SIGNING_KEY) == active_key.pem:
@@ -152,9 +146,7 @@ class KeyStore:
             return None
         if name not in cache:
             chain = parse_pem(pem)
-            cache[name] = IssuingCa.from_chain(
-                read_ca_key(pem), chain[:-1] or chain, chain[-1:], at
-            )
+            cache[name] = IssuingCa.from_chain(read_ca_key(pem), chain[:-1] or chain, chain[-1:], at)
         return cache[name]
 
     def initialize(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:

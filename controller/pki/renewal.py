@@ -52,9 +52,7 @@ class ControllerCertificateRenewer:
             except (CaUnavailable, TrustError) as error:
                 if str(error) != self.problem:
                     self.problem = str(error)
-                    _log.error(
-                        "failed to renew the controller's certificate", extra={"error": str(error)}
-                    )
+                    _log.error("failed to renew the controller's certificate", extra={"error": str(error)})
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     def _is_due(self) -> bool:
@@ -74,7 +72,4 @@ class ControllerCertificateRenewer:
         if root not in roots:  # This replica was offline during a root CA rotation.
             self._store.write_roots((*roots, root))
         self._store.write_identity(to_pem(key), certificates)
-        _log.info(
-            "renewed the controller's certificate",
-            extra={"fingerprint": fingerprint(certificates[0])},
-        )
+        _log.info("renewed the controller's certificate", extra={"fingerprint": fingerprint(certificates[0])})

@@ -21,6 +21,4 @@ def compute_restore_proof(storage_key: bytes, incarnation: str) -> str:
 
 def is_restore_proof(text: str, storage_key: bytes, incarnation: str) -> bool:
     """Returns whether `text` is the proof for the restore that started `incarnation`."""
-    return text.isascii() and hmac.compare_digest(
-        text, compute_restore_proof(storage_key, incarnation)
-    )
+    return text.isascii() and hmac.compare_digest(text, compute_restore_proof(storage_key, incarnation))

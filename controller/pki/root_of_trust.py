@@ -43,12 +43,9 @@ def check_roots(state: FederationState, config: ControllerConfig) -> None:
     own_domain = config.controller.domain
     path = state.authority.get_path(own_domain)
     if path is None:
-        if state.siblings(Key(own_domain, f"domains/{own_domain}", GENESIS)) or is_genesis_waiting(
-            state
-        ):
+        if state.siblings(Key(own_domain, f"domains/{own_domain}", GENESIS)) or is_genesis_waiting(state):
             raise ConfigError(
-                "trust.root_public_key did not sign the genesis record in this controller's event "
-                f"log; {_ADVICE}"
+                f"trust.root_public_key did not sign the genesis record in this controller's event log; {_ADVICE}"
             )
         return
     succession = state.winner(succession_key(path[0]))

@@ -40,9 +40,7 @@ class SecretRecipient(Protocol):
 class SecretDelivery:
     """Prepares secrets for delivery to the nodes connected to this replica."""
 
-    def __init__(
-        self, store: KeyStore, state: FederationState, identity: ControllerSection
-    ) -> None:
+    def __init__(self, store: KeyStore, state: FederationState, identity: ControllerSection) -> None:
         self._state, self._identity = state, identity
         self._keys = DomainKeys(store, state, identity)
         #: Secrets encrypted for the site's former domains remain usable after a move.
@@ -57,28 +55,17 @@ class SecretDelivery:
             for secret_path, ciphertext in declared_secrets(config)
             if parse_key_name(ciphertext)
         ]
-        if (
-            len(secrets) > MAX_SECRETS
-            or sum(len(ciphertext) for _, ciphertext in secrets) > MAX_SECRET_BYTES
-        ):
+        if len(secrets) > MAX_SECRETS or sum(len(ciphertext) for _, ciphertext in secrets) > MAX_SECRET_BYTES:
             return
         for secret_path, ciphertext in secrets:
             try:
-                config.secrets[compute_secret_id(ciphertext)] = self._reencrypt_for_node(
-                    ciphertext, secret_path, link
-                )
+                config.secrets[compute_secret_id(ciphertext)] = self._reencrypt_for_node(ciphertext, secret_path, link)
             except SecretUnreadable as error:
-                config.withheld_secrets[compute_secret_id(ciphertext)] = str(error)[
-                    -MAX_REASON_CHARS:
-                ]
+                config.withheld_secrets[compute_secret_id(ciphertext)] = str(error)[-MAX_REASON_CHARS:]
 
-    def _reencrypt_for_node(
-        self, ciphertext: str, secret_path: SecretPath, link: SecretRecipient
-    ) -> str:
+    def _reencrypt_for_node(self, ciphertext: str, secret_path: SecretPath, link: SecretRecipient) -> str:
         domain, field_path = parse_key_domain(parse_key_name(ciphertext)), ".".join(secret_path)
-        if not (
-            self._state.authority.is_within(link.domain, domain) or domain in self._former_domains
-        ):
+        if not (self._state.authority.is_within(link.domain, domain) or domain in self._former_domains):
             raise SecretUnreadable(
                 f"secret {field_path} is encrypted for domain {domain}, but this node is in domain "
                 f"{link.domain}; set the secret again for the node's domain"

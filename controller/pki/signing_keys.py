@@ -26,17 +26,13 @@ class SigningKeys:
     `OSError` or `KeyUnreadable`.
     """
 
-    def __init__(
-        self, store: KeyStore, path: Path | None = None, first: Ed25519Signer | None = None
-    ) -> None:
+    def __init__(self, store: KeyStore, path: Path | None = None, first: Ed25519Signer | None = None) -> None:
         self.store = store
         if store.shared.signing_key is not None:
             first = store.shared.signing_key
         elif first is None:
             if path is None:
-                raise KeyUnreadable(
-                    f"the setting is required because {store.directory} contains no signing key"
-                )
+                raise KeyUnreadable(f"the setting is required because {store.directory} contains no signing key")
             first = Ed25519Signer.load(path)
         #: The active key.
         self.current = first

@@ -53,24 +53,18 @@ class SigningQueue:
 
     async def _run_in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
         if self._waiting_count >= MAX_WAITING:
-            raise KeyUnavailable(
-                f"the PKCS#11 token is too slow: {MAX_WAITING} signing requests are already queued"
-            )
+            raise KeyUnavailable(f"the PKCS#11 token is too slow: {MAX_WAITING} signing requests are already queued")
         self._waiting_count += 1
         try:
             async with asyncio.timeout(MAX_WAIT_S):
                 return await asyncio.wrap_future(self._thread.submit(sign, *arguments))
         except TimeoutError:
-            raise KeyUnavailable(
-                f"the PKCS#11 token is too slow: signing timed out after {MAX_WAIT_S:g} s"
-            ) from None
+            raise KeyUnavailable(f"the PKCS#11 token is too slow: signing timed out after {MAX_WAIT_S:g} s") from None
         finally:
             self._waiting_count -= 1
 
     async def submit(
-        self,
-        submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
-        decide: Callable[[Proposal], T],
+        self, submit: Callable[[Callable[[Proposal], T]], Awaitable[R]], decide: Callable[[Proposal], T]
     ) -> R:
         """Submits a write whose `decide` callback calls `get_signature`. Raises `KeyUnavailable` or any error from
         `submit`.
@@ -90,9 +84,7 @@ class SigningQueue:
             except _SignatureNeeded as needed:
                 call = needed.args
             completed_calls.append((call, await self.run(*call)))
-        raise KeyUnavailable(
-            "the data to be signed changed repeatedly while the PKCS#11 token was signing it"
-        )
+        raise KeyUnavailable("the data to be signed changed repeatedly while the PKCS#11 token was signing it")
 
     def get_signature(self, sign: Callable[..., T], *arguments: object) -> T:
         """Returns a signing function's result from inside a decision. Every run must pass equal arguments.
@@ -102,12 +94,8 @@ class SigningQueue:
             RuntimeError: If called outside `submit`.
         """
         if self._completed_calls is None:
-            raise RuntimeError(
-                "a write that needs a signature must be submitted through Issuer.submit"
-            )
-        results: list[T] = [
-            result for call, result in self._completed_calls if call == (sign, *arguments)
-        ]
+            raise RuntimeError("a write that needs a signature must be submitted through Issuer.submit")
+        results: list[T] = [result for call, result in self._completed_calls if call == (sign, *arguments)]
         if not results:
             raise _SignatureNeeded(sign, *arguments)
         return results[0]

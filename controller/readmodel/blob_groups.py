@@ -88,9 +88,7 @@ def iter_deleted_nodes(state: FederationState, domain: str) -> Iterator[BlobGrou
     yield from _group_by_flags(state, domain, evicted)
 
 
-def _group_by_flags(
-    state: FederationState, domain: str, subjects: Iterable[str]
-) -> Iterator[BlobGroup]:
+def _group_by_flags(state: FederationState, domain: str, subjects: Iterable[str]) -> Iterator[BlobGroup]:
     """Groups nodes by the blob hash in their flags. A node without that hash forms its own group."""
 
     def get_hash(subject: str) -> int:

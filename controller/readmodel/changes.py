@@ -79,9 +79,7 @@ class Changes:
             listener(applied_commit)
 
     @contextmanager
-    def listen(
-        self, listener: Callable[[AppliedCommit], None], *, include_computed: bool = False
-    ) -> Iterator[None]:
+    def listen(self, listener: Callable[[AppliedCommit], None], *, include_computed: bool = False) -> Iterator[None]:
         """Calls `listener` for every commit until the block exits.
 
         The listener must be fast, must not raise, and must not add or remove listeners. If `include_computed` is set,

@@ -90,9 +90,7 @@ def load_checkpoint(parts: Iterator[tuple[str, bytes]]) -> SavedColumns | None:
         head = snapshot_pb2.ColumnsHead.FromString(next(parts, ("", b""))[1])
         return _load_parts(head, parts) if head.format == FORMAT_ID else None
     except (DecodeError, LookupError, TypeError, ValueError) as error:
-        _log.warning(
-            "cached node summaries are outdated; recomputing them", extra={"error": repr(error)}
-        )
+        _log.warning("cached node summaries are outdated; recomputing them", extra={"error": repr(error)})
         return None
 
 
@@ -229,9 +227,7 @@ class CheckpointWriter:
             subjects.update(stored_subjects)
             remaining_checks -= len(stored_subjects)
         get_change = self._get_pending_change
-        pending = {
-            subject: change for subject in subjects if (change := get_change(subject)) is not None
-        }
+        pending = {subject: change for subject in subjects if (change := get_change(subject)) is not None}
         pending_subjects = list(pending)
         for start in range(0, len(pending), PENDING_CHECKS):
             name = self._create_name("pending")

@@ -16,10 +16,7 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_
 
 import numpy as np
 
-from controller.fleet.twin.component_views import (
-    PRIMARY_COMPONENT,
-    get_component_version,
-)
+from controller.fleet.twin.component_views import PRIMARY_COMPONENT, get_component_version
 from souverix.v1 import node_pb2
 
 #: Marks an unknown time.
@@ -60,10 +57,7 @@ class FieldType(enum.Enum):
     SEARCH = "a search term"
 
 
-_MESSAGE_TYPES: Final = {
-    "google.protobuf.Timestamp": FieldType.TIME,
-    "google.protobuf.Duration": FieldType.DURATION,
-}
+_MESSAGE_TYPES: Final = {"google.protobuf.Timestamp": FieldType.TIME, "google.protobuf.Duration": FieldType.DURATION}
 
 
 @dataclass(frozen=True)
@@ -155,14 +149,11 @@ def parse_column_specs(summary_type: Any) -> list[ColumnSpec]:
     for name, hint in get_type_hints(summary_type, include_extras=True).items():
         value_type, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
         number = next(
-            (annotation for annotation in metadata if isinstance(annotation, Number)),
-            _PLAIN_NUMBERS.get(value_type),
+            (annotation for annotation in metadata if isinstance(annotation, Number)), _PLAIN_NUMBERS.get(value_type)
         )
         default = summary_type._field_defaults.get(name, "")
         fields = (
-            replace(annotation, column=name, empty=default)
-            for annotation in metadata
-            if isinstance(annotation, Field)
+            replace(annotation, column=name, empty=default) for annotation in metadata if isinstance(annotation, Field)
         )
         columns.append(ColumnSpec(name, number, default, tuple(fields)))
     return columns

@@ -18,12 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.state_view import StateView
-from controller.readmodel.drift_cache import (
-    DIGEST_BYTES,
-    DomainInputs,
-    DriftComparison,
-    RowInputs,
-)
+from controller.readmodel.drift_cache import DIGEST_BYTES, DomainInputs, DriftComparison, RowInputs
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary, build_summary
 from controller.readmodel.totals import COUNTED_FIELDS, EVIDENCE_FIELDS, Totals
@@ -91,9 +86,7 @@ NUMERIC_COLUMNS: dict[str, tuple[Any, float]] = {
 }
 
 #: The default value of each interned column.
-INTERNED_COLUMNS: dict[str, Any] = {
-    column.name: column.empty for column in COLUMNS if not column.number
-}
+INTERNED_COLUMNS: dict[str, Any] = {column.name: column.empty for column in COLUMNS if not column.number}
 
 #: Interned columns that have few distinct values in most fleets. Their codes take one byte until they need more.
 NARROW_COLUMNS = (
@@ -232,9 +225,7 @@ class NodeColumns:
             columns = self._columns
             for name, value in zip(NUMERIC_COLUMNS, _get_numbers(summary), strict=True):
                 columns[name][row] = value
-            for (name, interner), value in zip(
-                self.values.items(), _get_interned(summary), strict=True
-            ):
+            for (name, interner), value in zip(self.values.items(), _get_interned(summary), strict=True):
                 if (code := interner.code(value)) >= _NARROW_CODES:
                     self._widen(name)
                 columns[name][row] = code
@@ -337,9 +328,7 @@ class NodeColumns:
         unsaved = self._columns["unsaved"]
         unsaved[rows[unsaved[rows] != REFRESHED]] = COMPARED
         fields = zip(DriftComparison._fields, zip(*comparisons, strict=True), strict=True)
-        return self._replace(
-            rows, {name: self._encode(name, values)[comparison_indexes] for name, values in fields}
-        )
+        return self._replace(rows, {name: self._encode(name, values)[comparison_indexes] for name, values in fields})
 
     def put_fields(self, rows: npt.NDArray[np.int64], fields: Sequence[Mapping[str, Any]]) -> None:
         """Updates selected fields. `fields` has one mapping per row, all with the same keys in the same order."""
@@ -347,10 +336,7 @@ class NodeColumns:
         values = zip(*(row_fields.values() for row_fields in fields), strict=True)
         self._replace(
             rows,
-            {
-                name: self._encode(name, column_values)
-                for name, column_values in zip(fields[0], values, strict=True)
-            },
+            {name: self._encode(name, column_values) for name, column_values in zip(fields[0], values, strict=True)},
         )
 
     def _encode(self, name: str, values: Sequence[Any]) -> Column:
@@ -372,9 +358,7 @@ class NodeColumns:
     def _widen(self, name: str) -> None:
         self._columns[name] = self._columns[name].astype(SAVED_COLUMNS[name], copy=False)
 
-    def _replace(
-        self, rows: npt.NDArray[np.int64], new_values: Mapping[str, Column]
-    ) -> npt.NDArray[np.int64]:
+    def _replace(self, rows: npt.NDArray[np.int64], new_values: Mapping[str, Column]) -> npt.NDArray[np.int64]:
         """Overwrites the given columns in `rows` and updates the totals. Returns the rows that changed."""
         is_changed = np.zeros(len(rows), np.bool_)
         removed_values, added_values = {}, {}
@@ -391,14 +375,10 @@ class NodeColumns:
             self._next_expiry_ms = int(expiry_ms.min(initial=self._next_expiry_ms))
         domains = self._columns["domain"][rows[is_changed]]
         self._update_totals_bulk(
-            domains,
-            {column_name: array[is_changed] for column_name, array in removed_values.items()},
-            -1,
+            domains, {column_name: array[is_changed] for column_name, array in removed_values.items()}, -1
         )
         self._update_totals_bulk(
-            domains,
-            {column_name: array[is_changed] for column_name, array in added_values.items()},
-            1,
+            domains, {column_name: array[is_changed] for column_name, array in added_values.items()}, 1
         )
         return rows[is_changed]
 
@@ -423,12 +403,9 @@ class NodeColumns:
             field_name: self._columns[field_name][rows].tolist() for field_name in NUMERIC_COLUMNS
         }
         for name, interner in self.values.items():
-            values_by_field[name] = [
-                interner.values[code] for code in self._columns[name][rows].tolist()
-            ]
+            values_by_field[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
         summaries = map(
-            NodeSummary._make,
-            zip(*(values_by_field[field_name] for field_name in NodeSummary._fields), strict=True),
+            NodeSummary._make, zip(*(values_by_field[field_name] for field_name in NodeSummary._fields), strict=True)
         )
         domain_inputs = self._columns["domain_inputs"][rows].tolist()
         return [
@@ -563,9 +540,7 @@ def _clamp_summary(summary: NodeSummary) -> NodeSummary:
     values = _get_integers(summary)
     if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
-    clamped_values: dict[str, Any] = {
-        name: _clamp(name, value) for name, value in zip(_RANGES, values, strict=True)
-    }
+    clamped_values: dict[str, Any] = {name: _clamp(name, value) for name, value in zip(_RANGES, values, strict=True)}
     return summary._replace(**clamped_values)
 
 

@@ -9,10 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.readmodel.columns import COMPARE, READ, Column, NodeColumns
-from controller.readmodel.drift_cache import (
-    DomainInputsCache,
-    DriftComparison,
-)
+from controller.readmodel.drift_cache import DomainInputsCache, DriftComparison
 from controller.readmodel.summarizer import Summarizer
 
 
@@ -47,9 +44,7 @@ def compare_rows(
     """
     domain_inputs = _find_current_inputs(columns, summariser.domain_inputs, rows)
     inputs, tags = columns.column("inputs", rows), columns.column("tags", rows)
-    examples, groups = _group_by(
-        domain_inputs, tags, *inputs.view(np.uint64).reshape(len(rows), -1).T
-    )
+    examples, groups = _group_by(domain_inputs, tags, *inputs.view(np.uint64).reshape(len(rows), -1).T)
     comparisons: list[DriftComparison] = []
     comparison_by_group, read_count = np.full(len(examples), -1), 0
     for group, example in enumerate(examples.tolist()):
@@ -63,9 +58,7 @@ def compare_rows(
             read_count += 1
             read(columns.subjects(rows[example : example + 1]))
             comparison = summariser.comparisons.get(cache_key)
-            if (
-                comparison is None
-            ):  # The change affects the node inputs too, as a new value limit does.
+            if comparison is None:  # The change affects the node inputs too, as a new value limit does.
                 columns.mark_for_read(rows[groups == group][1:])
         if comparison is not None:
             comparison_by_group[group] = len(comparisons)
@@ -74,9 +67,7 @@ def compare_rows(
     is_compared = (indexes >= 0) & (columns.column("stale", rows) == COMPARE)
     changed_rows = rows = rows[is_compared]
     if len(rows):
-        changed_rows = columns.put_comparisons(
-            rows, indexes[is_compared], comparisons, domain_inputs[is_compared]
-        )
+        changed_rows = columns.put_comparisons(rows, indexes[is_compared], comparisons, domain_inputs[is_compared])
     return CompareResult(rows, changed_rows, read_count, len(examples))
 
 

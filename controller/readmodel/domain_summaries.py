@@ -17,9 +17,7 @@ import numpy.typing as npt
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.effective import PolicyAtRevision, merge_untagged_policies
 from controller.fleet.state_view import set_duration, set_time
-from controller.fleet.twin.component_views import (
-    get_component_version,
-)
+from controller.fleet.twin.component_views import get_component_version
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import get_live_subtree, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
@@ -52,9 +50,7 @@ class DomainTree:
     def sort_keys(self, domain: str) -> Mapping[str, str]:
         """Returns the `tree_sort_key` of each domain in a subtree, in ascending order."""
         if domain not in self._sort_keys:
-            pairs = sorted(
-                (tree_sort_key(self._state, each), each) for each in self.subtree(domain)
-            )
+            pairs = sorted((tree_sort_key(self._state, each), each) for each in self.subtree(domain))
             self._sort_keys[domain] = {each: key for key, each in pairs}
         return self._sort_keys[domain]
 
@@ -90,9 +86,7 @@ class OldestReports:
         self._oldest_report_ms: npt.NDArray[np.int64] = np.empty(0, np.int64)
         self._has_linked: npt.NDArray[np.bool_] = np.empty(0, np.bool_)
 
-    def oldest_ms(
-        self, domains: Sequence[str], now_ms: int, unreachable_since_ms: Mapping[str, int]
-    ) -> int | None:
+    def oldest_ms(self, domains: Sequence[str], now_ms: int, unreachable_since_ms: Mapping[str, int]) -> int | None:
         """Returns the time of the most outdated node report in `domains`, or None if no node has reported.
 
         A connected node counts as up to date until its controller becomes unreachable. `unreachable_since_ms` maps each
@@ -146,16 +140,10 @@ class ScopeSums:
             if freshness.unreachable_since_ms(domain) is not None
         ]
         codes = to_codes(domains)
-        self.sums = (
-            totals.aggregate_part(codes, to_codes(part_of)) if part_of else totals.aggregate(codes)
-        )
-        self._unreachable_sums = (
-            totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
-        )
+        self.sums = totals.aggregate_part(codes, to_codes(part_of)) if part_of else totals.aggregate(codes)
+        self._unreachable_sums = totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
         unacknowledged = freshness.unacknowledged_domains(domains)
-        self._unacknowledged_sums = (
-            totals.aggregate_numeric(to_codes(unacknowledged)) if unacknowledged else None
-        )
+        self._unacknowledged_sums = totals.aggregate_numeric(to_codes(unacknowledged)) if unacknowledged else None
 
     @property
     def modes(self) -> list[int]:
@@ -254,9 +242,7 @@ class DomainSummaries:
         """Returns a domain's summary, without the oldest report time. The result is cached until a count changes."""
         subtree = self.tree.subtree(domain)
         conflicts, backlog = _sum_in(self.conflicts, subtree), _sum_in(self.backlogs, subtree)
-        change_count = self.columns.totals.change_count_in(
-            self.columns.values["domain"].existing_codes(subtree)
-        )
+        change_count = self.columns.totals.change_count_in(self.columns.values["domain"].existing_codes(subtree))
         unreachable_domains = tuple(self.freshness.unreachable_domains(subtree))
         unacknowledged = self.freshness.unacknowledged_domains(subtree)
         # The summary depends only on these values.
@@ -302,12 +288,9 @@ class DomainSummaries:
         """Returns the fraction of drifting nodes in each domain's subtree, omitting subtrees without drift."""
         totals, interner = self.columns.totals, self.columns.values["domain"]
         counts = totals.count_by_domain("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
-        drifting = {
-            interner.values[code]: int(counts[code]) for code in np.flatnonzero(counts).tolist()
-        }
+        drifting = {interner.values[code]: int(counts[code]) for code in np.flatnonzero(counts).tolist()}
         return {
-            domain: _sum_in(drifting, subtree)
-            / totals.aggregate_numeric(interner.existing_codes(subtree)).nodes
+            domain: _sum_in(drifting, subtree) / totals.aggregate_numeric(interner.existing_codes(subtree)).nodes
             for domain in domains
             if not drifting.keys().isdisjoint(subtree := self.tree.subtree(domain))
         }
@@ -315,18 +298,13 @@ class DomainSummaries:
     def is_filtered_out(self, domain: str) -> bool:
         """Returns whether a node filter is active and matches no node in the domain."""
         is_filtered = isinstance(self.columns, NodeSubset)
-        return is_filtered and not (
-            self.for_domain(domain).subtree_node_count or self.clusters.get(domain)
-        )
+        return is_filtered and not (self.for_domain(domain).subtree_node_count or self.clusters.get(domain))
 
     def fill(self, resource: domain_pb2.Domain) -> None:
         """Fills in the summaries of a domain."""
         resource.summary.CopyFrom(self.for_domain(resource.id))
         self._fill_age(resource.summary, self.oldest, self.tree.subtree(resource.id))
-        if (
-            resource.HasField("air_gap")
-            and resource.air_gap.remote_domain == resource.air_gap.domain
-        ):
+        if resource.HasField("air_gap") and resource.air_gap.remote_domain == resource.air_gap.domain:
             # The nodes behind a link that had already failed were not known to be healthy at the last sync.
             synced = list(filter(self.freshness.find_air_gap, self.tree.subtree(resource.id)))
             resource.air_gap.healthy_node_count = self._scope(synced).sums.count_confirmed("health")
@@ -334,14 +312,10 @@ class DomainSummaries:
             nodes = self.clusters[resource.id]
             self._fill_age(summary, OldestReports(nodes), nodes.domains())
             resource.cluster_summary.CopyFrom(summary)
-            if (
-                as_of := self.freshness.find_oldest_as_of_time(self.cluster_domains[resource.id])
-            ) is not None:
+            if (as_of := self.freshness.find_oldest_as_of_time(self.cluster_domains[resource.id])) is not None:
                 resource.cluster_as_of_time.CopyFrom(as_of)
 
-    def _fill_age(
-        self, summary: domain_pb2.DomainSummary, oldest: OldestReports, domains: Sequence[str]
-    ) -> None:
+    def _fill_age(self, summary: domain_pb2.DomainSummary, oldest: OldestReports, domains: Sequence[str]) -> None:
         now_ms = self.freshness.now_ms
         oldest_ms = oldest.oldest_ms(domains, now_ms, self.freshness.unreachable_domains(domains))
         if oldest_ms is not None:
@@ -372,9 +346,7 @@ def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> dri
     releases = scope.releases
     if releases:
         # Break ties by sort order, so that all controllers choose the same release.
-        version, config, policy = max(
-            releases, key=lambda candidate: (releases[candidate], candidate)
-        )
+        version, config, policy = max(releases, key=lambda candidate: (releases[candidate], candidate))
         actual = drift_pb2.ReleaseState(version=version, config_hash=config, policy_version=policy)
         cluster.actual.CopyFrom(actual)
     return cluster
@@ -441,7 +413,5 @@ def fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any
     most_frequent = nsmallest(MAX_VALUES, non_empty.items(), key=lambda item: (-item[1], item[0]))
     for value, count in most_frequent:
         distribution.values.add(value=value, node_count=count)
-    distribution.other_node_count = sum(non_empty.values()) - sum(
-        count for _, count in most_frequent
-    )
+    distribution.other_node_count = sum(non_empty.values()) - sum(count for _, count in most_frequent)
     distribution.value_count = len(non_empty)

@@ -24,11 +24,7 @@ from controller.fleet.assignment.report import list_failed_targets
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
 from controller.fleet.drift_onset import find_drift_onset
-from controller.fleet.drift_waivers import (
-    COMPONENTS_FIELD,
-    MEASURED_FIELD,
-    POLICY_FIELD,
-)
+from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.state_view import Bodies
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -36,9 +32,7 @@ from controller.fleet.supply.config_files import describe_file_drift, get_node_l
 from controller.fleet.supply.installed import to_installed_component
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
-from controller.fleet.twin.component_views import (
-    ComponentVersions,
-)
+from controller.fleet.twin.component_views import ComponentVersions
 from controller.fleet.twin.drift import NodeDrift
 from controller.fleet.twin.hops import is_behind_air_gap
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
@@ -155,9 +149,7 @@ def digest_node_inputs(
         return UNCACHEABLE
     desired_state, actual_state = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
-    parts = [
-        b"\0" if desired_state is None else desired_state.SerializeToString(deterministic=True)
-    ]
+    parts = [b"\0" if desired_state is None else desired_state.SerializeToString(deterministic=True)]
     parts += spec.component_type.encode(), limit_results.serialize()
     placement = bodies.get(PLACEMENT)
     if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
@@ -172,15 +164,11 @@ def _iter_assignment_inputs(node: AssignedNode) -> Iterator[bytes]:
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
     assignment = (node.facts, node.domain, node.subject, node.record)
-    yield bytes(
-        [record.is_in_transit(*assignment), record.has_revoked_writer(*assignment), *is_selected]
-    )
+    yield bytes([record.is_in_transit(*assignment), record.has_revoked_writer(*assignment), *is_selected])
     yield record.get_assignment_cache_key(node.record)
 
 
-def _report_inputs(
-    domain: str, subject: str, actual: node_pb2.ActualState, spec: node_pb2.NodeSpec
-) -> Iterator[bytes]:
+def _report_inputs(domain: str, subject: str, actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Iterator[bytes]:
     """Yields the parts of a node's report that affect its drift, serialized for hashing."""
     flags = (actual.stores_documents, actual.HasField("applications"))
     yield repr((actual.policy, actual.policy_version, flags)).encode()
@@ -318,10 +306,7 @@ class DomainInputsCache:
                 parts.append(b"delayed")
             policies_digest = _digest(parts) if parts else b""
             self._tags[policies_digest] = frozenset(
-                tag
-                for history in histories
-                for revision in history.revisions
-                for tag in revision.spec.tags
+                tag for history in histories for revision in history.revisions for tag in revision.spec.tags
             )
             if self._timestamp_caps is None:
                 self._timestamp_caps = self._read_timestamp_caps()
@@ -339,9 +324,7 @@ class DomainInputsCache:
         """Returns the tags that the domain's own and inherited policies select on."""
         return self._tags[self.get(domain).policies]
 
-    def cache_key(
-        self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]
-    ) -> DriftCacheKey:
+    def cache_key(self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]) -> DriftCacheKey:
         """Builds a node's cache key from the domain inputs, the node's input digest and its sorted tags."""
         policy_tags = self._tags[domain_inputs.policies]
         relevant_tags = tuple(tag for tag in tags if tag in policy_tags) if policy_tags else ()
@@ -356,19 +339,14 @@ class DomainInputsCache:
             write and (write.dot, self._state.effective_stamp(key, write)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
             history.local_retries,
-            [
-                (revision.id, revision.is_aborted, revision.time_ms)
-                for revision in history.revisions
-            ],
+            [(revision.id, revision.is_aborted, revision.time_ms) for revision in history.revisions],
         )
         return repr(values).encode()
 
     def _digest_releases(self, domain: str) -> bytes:
         if domain not in self._releases:
             events = [
-                repr(
-                    (domain, subject, aspect, write.dot, write is self._state.winner(key))
-                ).encode()
+                repr((domain, subject, aspect, write.dot, write is self._state.winner(key))).encode()
                 for collection, aspects in _RELEASE_ASPECTS.items()
                 for subject in self._state.iter_subjects(domain, collection)
                 for aspect in aspects

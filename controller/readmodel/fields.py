@@ -20,37 +20,21 @@ _COMPUTED: Final = (
     Field("trust.trust_score", "trust", column="trust", empty=NO_SCORE),
     Field("id", compared_as=FieldType.ID, column="id"),
     Field("connectivity.last_known.mode", "last_known_mode", column="last_known_mode"),
-    Field(
-        "connectivity.unreachable_since_time",
-        "unreachable_since_time",
-        column="unreachable_since_ms",
-    ),
+    Field("connectivity.unreachable_since_time", "unreachable_since_time", column="unreachable_since_ms"),
     Field("last_known_time", column="last_known_ms"),
     Field("drift.last_sync_time", "report_time", column="synced_ms"),
     Field("drift.stale_by", "stale_by", column="stale_ms"),
-    Field(
-        "drift.compliance.score",
-        "compliance_score",
-        column="compliance_score",
-        empty=NO_COMPLIANCE_SCORE,
-    ),
+    Field("drift.compliance.score", "compliance_score", column="compliance_score", empty=NO_COMPLIANCE_SCORE),
     Field("connectivity.sync_debt.behind", "sync_debt", column="behind_ms"),
     Field("pending_updates", compared_as=FieldType.NUMBER, column="pending_updates"),
-    Field(
-        f"{BACKLOG}.pending_rollouts",
-        "pending_rollouts",
-        column="pending_rollouts",
-        empty=NOT_COUNTED,
-    ),
+    Field(f"{BACKLOG}.pending_rollouts", "pending_rollouts", column="pending_rollouts", empty=NOT_COUNTED),
     Field("unknown", compared_as=FieldType.FLAG, column="unknown"),
     Field("urgency", compared_as=FieldType.NUMBER, column="urgency"),
     Field("search", compared_as=FieldType.SEARCH),
 )
 
 _STORED: Final = tuple(
-    replace(field, column=CURRENT_PREFIX + column.name)
-    if column.name in REPORTED_STATUSES
-    else field
+    replace(field, column=CURRENT_PREFIX + column.name) if column.name in REPORTED_STATUSES else field
     for column in COLUMNS
     for field in column.fields
 )
@@ -61,9 +45,7 @@ FIELDS: Final = (*_COMPUTED, *_STORED)
 BY_NAME: Final = {name: field for field in FIELDS for name in (field.path, *field.names)}
 
 #: The names shown in error messages: the short name if there is one.
-FIELD_NAMES: Final = ", ".join(
-    sorted(field.names[0] if field.names else field.path for field in FIELDS)
-)
+FIELD_NAMES: Final = ", ".join(sorted(field.names[0] if field.names else field.path for field in FIELDS))
 
 
 def resolve_field(path: tuple[str, ...]) -> tuple[Field, str] | None:
@@ -73,18 +55,10 @@ def resolve_field(path: tuple[str, ...]) -> tuple[Field, str] | None:
     if declared_field is not None:
         return declared_field, ""
     root_field = BY_NAME.get(path[0])
-    if (
-        root_field is not None
-        and root_field.per_component
-        and root_field.type is not FieldType.TAGS
-    ):
+    if root_field is not None and root_field.per_component and root_field.type is not FieldType.TAGS:
         return replace(root_field, component=".".join(path[1:])), ""
     for size in (1, 2):
         declared_field = BY_NAME.get(".".join(path[:size]))
-        if (
-            declared_field is not None
-            and declared_field.type is FieldType.LABELS
-            and len(path) > size
-        ):
+        if declared_field is not None and declared_field.type is FieldType.LABELS and len(path) > size:
             return declared_field, ".".join(path[size:])
     return None

@@ -100,8 +100,7 @@ def compile_comparison(comparison: Comparison, *, for_change: bool = False) -> F
     resolved_field = resolve_field(comparison.path)
     if resolved_field is None:
         raise filter_error(
-            comparison.position,
-            f"unknown field {'.'.join(comparison.path)[:80]!r}; valid fields are {FIELD_NAMES}",
+            comparison.position, f"unknown field {'.'.join(comparison.path)[:80]!r}; valid fields are {FIELD_NAMES}"
         )
     field, key = resolved_field
     if for_change:
@@ -132,9 +131,7 @@ def _has_value(field: Field, key: str) -> Filter:
     return lambda snapshot, rows: snapshot.column(field.column, rows) != missing_value
 
 
-def _require_operator(
-    comparison: Comparison, field_type: FieldType, *allowed_operators: str
-) -> None:
+def _require_operator(comparison: Comparison, field_type: FieldType, *allowed_operators: str) -> None:
     if comparison.operator not in allowed_operators:
         raise filter_error(
             comparison.position,
@@ -145,8 +142,7 @@ def _require_operator(
 
 def _build_value_error(comparison: Comparison, expected: str) -> InvalidWrite:
     return filter_error(
-        comparison.value_position,
-        f"expected {expected} after {comparison.operator}, got {comparison.value[:80]!r}",
+        comparison.value_position, f"expected {expected} after {comparison.operator}, got {comparison.value[:80]!r}"
     )
 
 
@@ -212,9 +208,7 @@ def _compile_time(field: Field, _: str, comparison: Comparison, comparator: str)
 def _compile_duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     milliseconds = parse_duration(comparison.value)
     if milliseconds is None:
-        raise _build_value_error(
-            comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)"
-        )
+        raise _build_value_error(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
     if milliseconds >= 2**62:
         raise _build_value_error(comparison, "a duration of less than a hundred million years")
     limit = int(milliseconds)
@@ -223,9 +217,7 @@ def _compile_duration(field: Field, _: str, comparison: Comparison, comparator: 
     return _compare_milliseconds(field.column, comparator, limit, has_fraction=milliseconds > limit)
 
 
-def _compare_milliseconds(
-    column: str, comparator: str, limit: int, *, has_fraction: bool
-) -> Filter:
+def _compare_milliseconds(column: str, comparator: str, limit: int, *, has_fraction: bool) -> Filter:
     """Compiles a comparison on a millisecond column. `has_fraction` means that `limit` was rounded down."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
@@ -255,11 +247,7 @@ def _compare_age(comparator: str, limit: int, *, has_fraction: bool) -> Filter:
 
         def is_older(milliseconds: int) -> Mask:
             # Ages are never negative: a future timestamp has age zero.
-            older_mask: Mask = (
-                report_ms < snapshot.now_ms - milliseconds
-                if milliseconds >= 0
-                else report_ms != NEVER
-            )
+            older_mask: Mask = report_ms < snapshot.now_ms - milliseconds if milliseconds >= 0 else report_ms != NEVER
             return older_mask
 
         match comparator:
@@ -308,10 +296,7 @@ def _compile_labels(field: Field, key: str, comparison: Comparison, comparator: 
         return _match_interned(field, lambda labels: any(matches_name(name) for name, _ in labels))
     predicate = text_predicate(comparison.value, comparator)
     return _match_interned(
-        field,
-        lambda labels: any(
-            label_name == key and predicate(label_value) for label_name, label_value in labels
-        ),
+        field, lambda labels: any(label_name == key and predicate(label_value) for label_name, label_value in labels)
     )
 
 
@@ -320,9 +305,7 @@ def _match_interned(field: Field, test: ValuePredicate) -> Filter:
     predicate = CachedPredicate[Any](lambda value: test(field.extract_value(value)))
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
-        mask: Mask = predicate.evaluate(snapshot.columns.values[field.column])[
-            snapshot.column(field.column, rows)
-        ]
+        mask: Mask = predicate.evaluate(snapshot.columns.values[field.column])[snapshot.column(field.column, rows)]
         return mask
 
     return evaluate
@@ -341,9 +324,7 @@ def _compile_id(_: Field, __: str, comparison: Comparison, comparator: str) -> F
     return evaluate
 
 
-def _find_rows_by_id(
-    ids: IdIndex, comparator: str, value: str
-) -> npt.NDArray[np.int32] | list[int]:
+def _find_rows_by_id(ids: IdIndex, comparator: str, value: str) -> npt.NDArray[np.int32] | list[int]:
     """Returns the rows whose ID satisfies the comparison. Equality supports wildcards."""
     match comparator:
         case "<":
@@ -387,12 +368,9 @@ def _compile_search(field: Field, _: str, comparison: Comparison, __: str) -> Fi
     return any_of(
         [
             _compile_id(field, "", replace(comparison, value=pattern), "="),
+            _match_interned(BY_NAME["tags"], lambda tags: any(predicate(tag.casefold()) for tag in tags)),
             _match_interned(
-                BY_NAME["tags"], lambda tags: any(predicate(tag.casefold()) for tag in tags)
-            ),
-            _match_interned(
-                BY_NAME["labels"],
-                lambda labels: any(predicate("=".join(label).casefold()) for label in labels),
+                BY_NAME["labels"], lambda labels: any(predicate("=".join(label).casefold()) for label in labels)
             ),
         ]
     )
@@ -448,9 +426,7 @@ def build_rollout_filter(text: str, owner: str) -> Filter:
         assert columns.state_view is not None  # noqa: S101 always set for columns that are queried
         state, domains = committed_state(columns.state_view), columns.values["domain"].values
         unrestricted_domains = {
-            domain
-            for domain in domains
-            if not restricting_domain(state, OBSERVATIONS, domain, owner)
+            domain for domain in domains if not restricting_domain(state, OBSERVATIONS, domain, owner)
         }
         return columns.in_domains(unrestricted_domains, rows)
 

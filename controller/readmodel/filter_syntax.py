@@ -79,9 +79,7 @@ def parse_filter(text: str) -> Expression:
     """Parses a filter. An empty filter matches everything. Raises `InvalidWrite` if it is malformed or too large."""
     size_bytes = len(text.encode())
     if size_bytes > MAX_FILTER_BYTES:
-        raise InvalidWrite(
-            f"filter is too long: {size_bytes} bytes (limit {MAX_FILTER_BYTES})", field="filter"
-        )
+        raise InvalidWrite(f"filter is too long: {size_bytes} bytes (limit {MAX_FILTER_BYTES})", field="filter")
     return _Parser(text).parse()
 
 
@@ -132,9 +130,7 @@ class _Parser:
         if is_negated or self._text.startswith("(", self._offset):
             self._depth += 1
             if self._depth > MAX_DEPTH:
-                raise filter_error(
-                    self._offset + 1, f"expression is nested too deeply (limit {MAX_DEPTH})"
-                )
+                raise filter_error(self._offset + 1, f"expression is nested too deeply (limit {MAX_DEPTH})")
             expression = self._parse_term() if is_negated else self._parse_group()
             self._depth -= 1
             return Negation(expression) if is_negated else expression
@@ -231,9 +227,7 @@ ORDERINGS: Final[dict[str, Callable[[Any, Any], Any]]] = {
 #: Maximum length of a duration string. Enough to use every unit with many digits.
 MAX_DURATION_LENGTH: Final = 64
 
-_TIME = re.compile(
-    r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:\d\d)", re.ASCII
-)
+_TIME = re.compile(r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
 
 
 def parse_time(text: str) -> tuple[int, bool] | None:

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from controller.fleet.edges import (
-    RELATIONSHIPS,
-    DeclaredEdges,
-    get_declared_edge,
-    load_declared_edges,
-)
+from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, get_declared_edge, load_declared_edges
 from controller.fleet.state_view import get_resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
@@ -44,7 +39,5 @@ class GraphIndex:
             self._edges = None
         if self._edges is not None:
             self._changed_subjects.update(
-                (key.domain, key.subject)
-                for key in applied_commit.non_node_keys()
-                if key.subject.startswith(_PREFIX)
+                (key.domain, key.subject) for key in applied_commit.non_node_keys() if key.subject.startswith(_PREFIX)
             )

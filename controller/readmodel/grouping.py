@@ -27,14 +27,7 @@ from souverix.v1 import drift_pb2
 VALUES_PER_SLICE = 1_000
 
 #: Field types that support grouping. Other types, such as timestamps, would produce one group per node.
-_GROUPABLE_TYPES = (
-    FieldType.TEXT,
-    FieldType.VERSION,
-    FieldType.ENUM,
-    FieldType.FLAG,
-    FieldType.TAGS,
-    FieldType.LABELS,
-)
+_GROUPABLE_TYPES = (FieldType.TEXT, FieldType.VERSION, FieldType.ENUM, FieldType.FLAG, FieldType.TAGS, FieldType.LABELS)
 
 #: Values that need no quotes in a filter, and characters that need a backslash within quotes.
 _PLAIN = re.compile(r"[\w.-]+", re.ASCII)
@@ -107,17 +100,11 @@ class Grouping:
                 value_indexes.append(index_by_value.setdefault(value, len(index_by_value)))
             if number % VALUES_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        by_value = _sum_by_index(
-            np.array(value_indexes, np.int64), by_code[:, np.array(value_codes, np.int64)]
-        )
+        by_value = _sum_by_index(np.array(value_indexes, np.int64), by_code[:, np.array(value_codes, np.int64)])
         largest_first = np.argsort(-by_value[0], kind="stable")
         values = list(index_by_value)
         groups = [
-            NodeGroup(
-                values[index] or "",
-                self.condition(values[index]),
-                GroupCounts(*by_value[:, index].tolist()),
-            )
+            NodeGroup(values[index] or "", self.condition(values[index]), GroupCounts(*by_value[:, index].tolist()))
             for index in largest_first[:limit].tolist()
         ]
         return GroupingResult(
@@ -151,8 +138,6 @@ class Grouping:
         return f"{self._name}{operator}{value}"
 
 
-def _sum_by_index(
-    indexes: npt.NDArray[np.int64], counts: Iterable[npt.NDArray[Any]]
-) -> npt.NDArray[np.int64]:
+def _sum_by_index(indexes: npt.NDArray[np.int64], counts: Iterable[npt.NDArray[Any]]) -> npt.NDArray[np.int64]:
     """Sums each array in `counts`, grouped by `indexes`."""
     return np.array([np.bincount(indexes, weights) for weights in counts], np.int64)

@@ -98,9 +98,7 @@ class IdIndex:
     def order(self) -> _Order:
         """Returns all rows, sorted by ID."""
         if self._recent_rows:
-            self._insert_sorted(
-                np.fromiter(self._recent_rows.values(), np.int32, len(self._recent_rows))
-            )
+            self._insert_sorted(np.fromiter(self._recent_rows.values(), np.int32, len(self._recent_rows)))
             self._recent_rows.clear()
         return self._order
 

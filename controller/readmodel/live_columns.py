@@ -20,14 +20,7 @@ import contextlib
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import (
-    Callable,
-    Collection,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -147,9 +140,7 @@ class ViewFreshness(NamedTuple):
 class LiveColumns:
     """Maintains a replica's node columns. Must be created before the log is replayed. `wall_ms` returns Unix time."""
 
-    def __init__(
-        self, state: FederationState, changes: Changes, wall_ms: Callable[[], int] | None = None
-    ) -> None:
+    def __init__(self, state: FederationState, changes: Changes, wall_ms: Callable[[], int] | None = None) -> None:
         self._now_ms = wall_ms or _wall_ms
         self.columns = NodeColumns(state)
         self.oldest_reports = OldestReports(self.columns)
@@ -196,9 +187,7 @@ class LiveColumns:
         self._wake_event.set()
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    self._wake_event.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S
-                )
+                await asyncio.wait_for(self._wake_event.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S)
             self._wake_event.clear()
             self._is_in_burst = self._has_burst()
             self.columns.mark_expired(self._now_ms())
@@ -251,9 +240,7 @@ class LiveColumns:
             self.domain_inputs.invalidate()
             subjects = self._state.table.subjects
             self._unread_count = sum(
-                len(node_subjects)
-                for (_, kind), node_subjects in subjects.items()
-                if kind == "nodes"
+                len(node_subjects) for (_, kind), node_subjects in subjects.items() if kind == "nodes"
             )
             self.columns.reserve(self._unread_count)
             self._unread_subjects = self._subjects()
@@ -315,20 +302,14 @@ class LiveColumns:
             subject for subject in self.columns.subjects(sampled_rows) if not self.is_dirty(subject)
         )
         if mismatches:
-            _log.warning(
-                "cached node summaries are outdated; recomputing them",
-                extra={"subject": mismatches[0]},
-            )
+            _log.warning("cached node summaries are outdated; recomputing them", extra={"subject": mismatches[0]})
             self.columns.mark_stale(self.columns.column("present"), READ)
 
     def has_unsaved_changes(self) -> bool:
         """Returns whether a checkpoint would save a restart any work, even if there has been no commit."""
         if self.columns.column("unsaved").any():
             return self._started
-        has_finished = (
-            not (self.freshness().pending or self._unreadable_subjects)
-            and self._unread_subjects is None
-        )
+        has_finished = not (self.freshness().pending or self._unreadable_subjects) and self._unread_subjects is None
         return has_finished and self._checkpoint is not None and self._checkpoint.has_pending_nodes
 
     def collect_changes(self) -> ColumnChanges:
@@ -369,9 +350,7 @@ class LiveColumns:
         """Returns the current log offset and the number of pending nodes."""
         self._mark_dirty_domains()
         stale = self.columns.count_stale()
-        pending_count = (
-            len(self._dirty_subjects) + len(self._partial_updates) + self._unread_count + stale
-        )
+        pending_count = len(self._dirty_subjects) + len(self._partial_updates) + self._unread_count + stale
         return ViewFreshness(self._state.next_offset, pending_count)
 
     def has_stale_rows(self) -> bool:
@@ -394,11 +373,7 @@ class LiveColumns:
         """Immediately refreshes any of the given nodes that a commit has modified."""
         self._advance_time()
         self._apply_partial_updates(
-            {
-                subject: self._partial_updates[subject]
-                for subject in subjects
-                if subject in self._partial_updates
-            }
+            {subject: self._partial_updates[subject] for subject in subjects if subject in self._partial_updates}
         )
         self._read(subject for subject in subjects if subject in self._dirty_subjects)
 
@@ -425,9 +400,7 @@ class LiveColumns:
         """
         self._mark_dirty_domains()
         if self._partial_updates:
-            self._apply_partial_updates(
-                dict(islice(self._partial_updates.items(), limit * OBSERVED_PER_READ))
-            )
+            self._apply_partial_updates(dict(islice(self._partial_updates.items(), limit * OBSERVED_PER_READ)))
         nodes_to_read = list(islice(self._dirty_subjects, limit))
         if self._unread_subjects is not None:
             unread_limit = max(1, limit - len(nodes_to_read))
@@ -463,9 +436,7 @@ class LiveColumns:
             if subject not in self._dirty_subjects:
                 by_change.setdefault(change, []).append(subject)
         for change, subjects in by_change.items():
-            rows, to_read = observe_rows(
-                self.columns, self._state, self.domain_inputs, subjects, change
-            )
+            rows, to_read = observe_rows(self.columns, self._state, self.domain_inputs, subjects, change)
             self._dirty_subjects.update(dict.fromkeys(to_read))
             if len(rows) and (visible_change := change & ~NodeChange.PROGRESS):
                 self._notify_listeners(rows, visible_change)
@@ -479,9 +450,7 @@ class LiveColumns:
         self._notify_listeners(result.rows, NodeChange.POLICIES)
         self._notify_watchers(self.columns.subjects(result.changed_rows))
         size = self._compare_batch_size
-        size = (
-            size * 2 if result.reads < limit and result.groups < MAX_COMPARE_GROUPS else size // 2
-        )
+        size = size * 2 if result.reads < limit and result.groups < MAX_COMPARE_GROUPS else size // 2
         self._compare_batch_size = min(max(size, SLICE), MAX_COMPARE_BATCH)
         return True
 
@@ -502,9 +471,7 @@ class LiveColumns:
         """Returns whether a node has no row, or its row needs more than a new drift comparison."""
         self._mark_dirty_domains()
         row = self.columns.ids.find_row(subject.partition("/")[2])
-        return (
-            row is None or self.is_dirty(subject) or self.columns.column("stale").item(row) == READ
-        )
+        return row is None or self.is_dirty(subject) or self.columns.column("stale").item(row) == READ
 
     def find_outdated_rows(self) -> npt.NDArray[np.bool_]:
         """Returns a mask of the rows for which `is_outdated` is true."""
@@ -535,9 +502,7 @@ class LiveColumns:
             candidates.append(self._partial_updates)
         if len(columns.find_stale_rows(READ, 1)):
             ambiguous = chain(table.shared_nodes, *map(table.iter_concurrent_nodes, domains))
-            rows = columns.ids.find_rows(
-                [subject.partition("/")[2] for subject in ambiguous]
-            ).astype(np.int64)
+            rows = columns.ids.find_rows([subject.partition("/")[2] for subject in ambiguous]).astype(np.int64)
             candidates.append(columns.subjects(rows[columns.column("stale", rows) == READ]))
         for subject in chain.from_iterable(candidates):
             if not domains.isdisjoint(table.find_domains(subject)):
@@ -661,9 +626,7 @@ class LiveColumns:
             elif key.aspect == EXISTENCE and subject.startswith("domains/"):
                 self._invalidate_tree()
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
-        is_urgent = (
-            dirty_subjects or self._dirty_domains or applied_commit.find_changed_nodes(LINK_STATE)
-        )
+        is_urgent = dirty_subjects or self._dirty_domains or applied_commit.find_changed_nodes(LINK_STATE)
         if is_urgent or (partial_updates and not self._is_in_burst):
             self._wake_event.set()
 

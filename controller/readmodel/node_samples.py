@@ -48,11 +48,7 @@ def sample_nodes(
         NodeIndexBehind: If more than `MAX_UNINDEXED_NODES` nodes would have to be read.
     """
     columns, domains, state_view = live.columns, set(domains), StateScan(state)
-    unindexed = list(
-        islice(
-            live.iter_unindexed(domains, include_observed=include_observed), MAX_UNINDEXED_NODES + 1
-        )
-    )
+    unindexed = list(islice(live.iter_unindexed(domains, include_observed=include_observed), MAX_UNINDEXED_NODES + 1))
     if len(unindexed) > MAX_UNINDEXED_NODES:
         raise NodeIndexBehind
     is_indexed = columns.in_domains(domains)
@@ -87,27 +83,21 @@ def sample_policy_nodes(
     return sample_nodes(state, live, domains, select_rows, include_observed=False)
 
 
-def _select_policy_rows(
-    policy: PolicyAtRevision, columns: NodeColumns, rows: Rows
-) -> Iterator[int]:
+def _select_policy_rows(policy: PolicyAtRevision, columns: NodeColumns, rows: Rows) -> Iterator[int]:
     tagged = _has_all_tags(frozenset(policy.spec.tags)).evaluate(columns.values["tags"])
     has_tags = tagged[columns.column("tags", rows)]
     policy_names = Interner("")
     codes = np.array([policy_names.code(name) for name, _ in columns.values["declared"].values])
     declared_policies = codes[columns.column("declared", rows)]
     can_apply = has_tags | (declared_policies == policy_names.code(policy.policy))
-    classes = (
-        columns.column("domain", rows) * np.int64(len(policy_names)) + declared_policies
-    ) * 2 + has_tags
+    classes = (columns.column("domain", rows) * np.int64(len(policy_names)) + declared_policies) * 2 + has_tags
     rows, classes = rows[can_apply], classes[can_apply]
     yield from rows[np.unique(classes, return_index=True)[1]].tolist()
 
 
 def _collision_losers(state_view: StateScan) -> Iterator[tuple[str, str]]:
     """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
-    for domain, collision in state_view.state.iter_subjects_in_all_domains(
-        name_collisions.COLLECTION
-    ):
+    for domain, collision in state_view.state.iter_subjects_in_all_domains(name_collisions.COLLECTION):
         subject = collision.partition("/")[2]
         placement = find_node_placement(state_view, subject, lived_in=domain)
         if placement is not None and exists(state_view, placement.domain, subject):

@@ -53,12 +53,7 @@ from controller.fleet.twin.component_views import (
 )
 from controller.fleet.twin.connectivity import get_recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.measurements import (
-    clear_measurements,
-    hash_report,
-    is_measured,
-    remove_invalid_measurements,
-)
+from controller.fleet.twin.measurements import clear_measurements, hash_report, is_measured, remove_invalid_measurements
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import (
@@ -74,10 +69,7 @@ from controller.readmodel.column_types import (
     UInt32,
     parse_column_specs,
 )
-from controller.readmodel.drift_cache import (
-    DriftComparison,
-    summarize_drift,
-)
+from controller.readmodel.drift_cache import DriftComparison, summarize_drift
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -143,20 +135,8 @@ class NodeSummary(NamedTuple):
     health: Annotated[EnumNumber, Field("actual_state.runtime.health", "health", copied=True)] = 0
     release: Annotated[
         Release,
-        Field(
-            "actual_state.components.name",
-            "components",
-            compared_as=FieldType.TAGS,
-            part=0,
-            per_component=True,
-        ),
-        Field(
-            "actual_state.reported_version",
-            "version",
-            compared_as=_VERSION,
-            part=0,
-            per_component=True,
-        ),
+        Field("actual_state.components.name", "components", compared_as=FieldType.TAGS, part=0, per_component=True),
+        Field("actual_state.reported_version", "version", compared_as=_VERSION, part=0, per_component=True),
         Field("actual_state.components.config_hash", "config_hash", part=1, per_component=True),
         Field("actual_state.policy_version", "policy_version", compared_as=_VERSION, part=2),
     ] = ((), (), "")
@@ -185,9 +165,7 @@ class NodeSummary(NamedTuple):
     policy_statuses: bytes = b""
     is_guarded: bool = False
     constraints: bytes = b""
-    governing_policy: Annotated[
-        str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)
-    ] = ""
+    governing_policy: Annotated[str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)] = ""
     policy_names: Annotated[tuple[str, ...], Field("policy_names", compared_as=FieldType.TAGS)] = ()
     drift_state: Annotated[EnumNumber, Field("drift.state")] = 0
     #: Stored as an integer, because all drift weights are integers.
@@ -229,18 +207,12 @@ class NodeSummary(NamedTuple):
     #: True if the node has an unresolved incident, or has ever had reports dropped.
     incident: bool = False
     #: The recorded state. `Snapshot` computes whether it has expired.
-    integrity: Annotated[
-        EnumNumber, Field("trust.runtime_attestation.integrity_state", "attestation integrity")
-    ] = 0
-    attested_until_ms: Annotated[
-        Int64, Field("trust.runtime_attestation.expire_time", "attested_until")
-    ] = NEVER
+    integrity: Annotated[EnumNumber, Field("trust.runtime_attestation.integrity_state", "attestation integrity")] = 0
+    attested_until_ms: Annotated[Int64, Field("trust.runtime_attestation.expire_time", "attested_until")] = NEVER
     #: When the drift may next change without a commit, or `sys.maxsize` for never.
     valid_until_ms: Int64 = sys.maxsize
     #: Serial numbers are unique, so they are hashed rather than interned.
-    serial_hash: Annotated[
-        Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)
-    ] = 0
+    serial_hash: Annotated[Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)] = 0
     reported_serial_hash: Annotated[
         Int64, Field("inventory.hardware.serial", "reported_serial", compared_as=FieldType.HASHED)
     ] = 0
@@ -272,10 +244,7 @@ class NodeSummary(NamedTuple):
     attestation_old_ms: Int64 = 0
     #: 255 if not reported. This exceeds every threshold, so a node without a battery is never blocked.
     battery_pct: Annotated[
-        UInt8,
-        Field(
-            "actual_state.runtime.battery_pct", "battery", copied=True, at_most=100, unset_as=100
-        ),
+        UInt8, Field("actual_state.runtime.battery_pct", "battery", copied=True, at_most=100, unset_as=100)
     ] = 255
     usual_update_s: UInt16 = DEFAULT_UPDATE_S
     #: The components that the node reports as installed.
@@ -321,9 +290,7 @@ def hash_blob_references(inventories: Sequence[observation_pb2.Inventory]) -> in
     return hash_text(repr([references[0], *sorted(references[1:])])) if any(references) else 0
 
 
-def summarize_node(
-    state_view: StateView, analyzer: DriftAnalyzer, located_node: LocatedNode
-) -> NodeSummary:
+def summarize_node(state_view: StateView, analyzer: DriftAnalyzer, located_node: LocatedNode) -> NodeSummary:
     """Computes the summary of an existing node, without a cached drift comparison."""
     (draft,) = draft_summaries(state_view, [located_node], analyzer.get_limits)
     drift = analyzer.compute_drift(located_node)
@@ -331,9 +298,7 @@ def summarize_node(
 
 
 def draft_summaries(
-    state_view: StateView,
-    located_nodes: Sequence[LocatedNode],
-    get_limits: Callable[[str], DomainLimits],
+    state_view: StateView, located_nodes: Sequence[LocatedNode], get_limits: Callable[[str], DomainLimits]
 ) -> list[SummaryDraft]:
     """Computes everything but the drift of existing nodes. `get_limits` returns a domain's value limits.
 
@@ -367,8 +332,7 @@ class SummaryDraft:
         self.fields: dict[str, Any] = NodeSummary._field_defaults | {
             "domain": self.domain,
             "unconfirmed": has_unconfirmed_writes(state_view, self.domain, self.winners),
-            "conflicted": located_node.placement.disputed
-            or bool(find_conflicted_aspects(state_view, values)),
+            "conflicted": located_node.placement.disputed or bool(find_conflicted_aspects(state_view, values)),
         }
 
     def read_report(self, limits: DomainLimits) -> None:
@@ -394,9 +358,7 @@ def _validate_report(draft: SummaryDraft) -> None:
 
 def _add_link_state(draft: SummaryDraft) -> None:
     report_ms = draft.fields["report_ms"] if ACTUAL_STATE in draft.bodies else None
-    draft.fields |= _compute_link_fields(
-        draft.state_view, draft.domain, draft.subject, draft.winners, report_ms
-    )
+    draft.fields |= _compute_link_fields(draft.state_view, draft.domain, draft.subject, draft.winners, report_ms)
 
 
 def _add_records(draft: SummaryDraft) -> None:
@@ -445,9 +407,7 @@ _STEPS: Final = (
 )
 
 
-def observed_fields(
-    state_view: StateScan, domain: str, subject: str, limits: DomainLimits
-) -> dict[str, Any] | None:
+def observed_fields(state_view: StateScan, domain: str, subject: str, limits: DomainLimits) -> dict[str, Any] | None:
     """Returns a node's measurement and link state fields by name, or None if the node has concurrent writes.
 
     If only the link state and report have changed, and `report_digest` is the same, all other fields are unchanged.
@@ -516,9 +476,7 @@ def _is_observed(field: Field) -> bool:
 _COPIED: Final = [field for column in COLUMNS for field in column.fields if field.copied]
 _STEADY_READERS: Final = [_build_reader(field) for field in _COPIED if not _is_observed(field)]
 _OBSERVED_READERS: Final = [_build_reader(field) for field in _COPIED if _is_observed(field)]
-_MEASURED_READERS: Final = [
-    (n, read) for n, aspect, read in _OBSERVED_READERS if aspect == ACTUAL_STATE
-]
+_MEASURED_READERS: Final = [(n, read) for n, aspect, read in _OBSERVED_READERS if aspect == ACTUAL_STATE]
 
 #: Default values of all observed fields, both copied and derived.
 _OBSERVED: Final = {
@@ -561,9 +519,7 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
         fields["tags"] = tuple(sorted(set(spec.tags)))
         fields["labels"] = tuple(sorted(spec.labels.items()))
         fields["serial_hash"] = hash_text(spec.hardware.serial)
-    if DROPPED_REPORTS in bodies or (
-        incident is not None and not incident.HasField("resolve_time")
-    ):
+    if DROPPED_REPORTS in bodies or (incident is not None and not incident.HasField("resolve_time")):
         fields["incident"] = True
     if attestation is not None:
         fields["integrity"] = int(get_recorded_integrity(attestation))
@@ -586,12 +542,8 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
         if actual.components:
             fields["usual_update_s"] = estimate_update_s(actual)
-            latest_states = {
-                update.state for component in actual.components for update in component.updates[:1]
-            }
-            fields["is_draining"] = any(
-                component.HasField("drain") for component in actual.components
-            )
+            latest_states = {update.state for component in actual.components for update in component.updates[:1]}
+            fields["is_draining"] = any(component.HasField("drain") for component in actual.components)
             fields["is_changing"] = is_changing(LatestReport(actual))
             fields["has_serving_component"] = has_serving_component(actual)
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in latest_states
@@ -604,8 +556,7 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
 
 def _hash_lineage(lineage: facts_pb2.NodeSbom) -> int:
     newest_entries = {
-        entry.component: (entry.digest, entry.artifact)
-        for entry in reversed([*lineage.versions, *lineage.releases])
+        entry.component: (entry.digest, entry.artifact) for entry in reversed([*lineage.versions, *lineage.releases])
     }
     return hash_text(repr(sorted(newest_entries.items())))
 
@@ -613,11 +564,7 @@ def _hash_lineage(lineage: facts_pb2.NodeSbom) -> int:
 def _get_reported_release(actual: node_pb2.ActualState, component_type: str) -> Release:
     primary_name = find_primary_component(component_type, actual)
     versions = reported_versions(component_type, actual)
-    hashes = {
-        component.name: component.config_hash
-        for component in actual.components
-        if component.config_hash
-    }
+    hashes = {component.name: component.config_hash for component in actual.components if component.config_hash}
     return versions, to_component_versions(hashes, primary_name), actual.policy_version
 
 
@@ -667,9 +614,7 @@ def _compute_link_fields(
         fields |= _copy_fields(_OBSERVED_READERS, bodies)
         since_ms = optional_ms(link, "since")
         if since_ms is None:
-            since_ms = get_effective_ms(
-                state_view, Key(domain, subject, LINK_STATE), winners[LINK_STATE]
-            )
+            since_ms = get_effective_ms(state_view, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
         fields["mode_since_ms"], fields["has_backlog"] = since_ms, get_recorded_backlog(link) > 0
         fields["is_first_mode"] = (
             not winners[LINK_STATE].context

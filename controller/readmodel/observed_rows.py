@@ -14,11 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.assignment.record import (
-    has_only_progressed,
-    read_assignment,
-    serialize_outline,
-)
+from controller.fleet.assignment.record import has_only_progressed, read_assignment, serialize_outline
 from controller.fleet.held_reports import may_hold_reports
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.value_limits import DomainLimits
@@ -78,9 +74,7 @@ def observe_rows(
     return rows, list(to_read)
 
 
-def _find_eligible_rows(
-    columns: NodeColumns, subjects: Sequence[str], change: NodeChange
-) -> dict[str, dict[str, int]]:
+def _find_eligible_rows(columns: NodeColumns, subjects: Sequence[str], change: NodeChange) -> dict[str, dict[str, int]]:
     """Returns the rows that may not need a full read, by domain and subject."""
     found = (columns.ids.find_row(subject.partition("/")[2]) for subject in subjects)
     rows = np.array([row for row in found if row is not None], np.int64)
@@ -124,15 +118,11 @@ def _read_nodes(
     has_steps = NodeChange.PROGRESS in change
     for subject, row in nodes.items():
         progress = _read_progress(columns, row, state_view, domain, subject) if has_steps else {}
-        if progress is not None and (
-            fields := observed_fields(state_view, domain, subject, limits)
-        ):
+        if progress is not None and (fields := observed_fields(state_view, domain, subject, limits)):
             yield subject, fields | progress
 
 
-def _read_progress(
-    columns: NodeColumns, row: int, state_view: StateScan, domain: str, subject: str
-) -> _Fields | None:
+def _read_progress(columns: NodeColumns, row: int, state_view: StateScan, domain: str, subject: str) -> _Fields | None:
     """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
     old_outline = columns.values["steps"].values[columns.column("steps").item(row)]
     new_outline = serialize_outline(read_assignment(state_view, domain, subject))

@@ -56,8 +56,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         descending = len(words) == 2 and words[1].lower() == "desc"
         if len(words) != 1 and not descending:
             raise InvalidWrite(
-                f'order_by: expected "FIELD" or "FIELD desc", got {part.strip()[:80]!r}',
-                field="order_by",
+                f'order_by: expected "FIELD" or "FIELD desc", got {part.strip()[:80]!r}', field="order_by"
             )
         field, _ = resolve_field(tuple(words[0].split("."))) or (None, "")
         if field is None or field.type in _UNSORTABLE_TYPES:
@@ -85,9 +84,7 @@ def next_rows(
     descending = bool(order) and order[-1].field.type is FieldType.ID and order[-1].descending
     keys = [key for key in order if key.field.type is not FieldType.ID]
     if not keys:
-        return _page_by_id(
-            snapshot, mask, after[-1] if after else None, limit, descending=descending
-        )
+        return _page_by_id(snapshot, mask, after[-1] if after else None, limit, descending=descending)
     columns = [_sort_key(snapshot, key) for key in keys]
     if after is not None:
         mask = mask & _after_cursor(snapshot, columns, keys, after, descending=descending)
@@ -101,11 +98,7 @@ def build_cursor(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) ->
     for field, _ in order:
         if field.type is not FieldType.ID:
             value = snapshot.column(field.column, rows)[0].item()
-            cursor.append(
-                _decode_value(snapshot, field, value)
-                if field.column in snapshot.columns.values
-                else value
-            )
+            cursor.append(_decode_value(snapshot, field, value) if field.column in snapshot.columns.values else value)
     return [*cursor, snapshot.columns.ids.get_id(row)]
 
 
@@ -138,9 +131,7 @@ def _decode_value(snapshot: Snapshot, field: Field, code: int) -> Any:
     return field.extract_value(value)
 
 
-def _page_by_id(
-    snapshot: Snapshot, mask: _Mask, after: str | None, limit: int, *, descending: bool
-) -> _Rows:
+def _page_by_id(snapshot: Snapshot, mask: _Mask, after: str | None, limit: int, *, descending: bool) -> _Rows:
     ids = snapshot.columns.ids
     order = ids.order()
     if descending:
@@ -185,26 +176,15 @@ def _get_value_key(field: Field, value: str) -> Any:
 
 
 def _after_cursor(
-    snapshot: Snapshot,
-    columns: list[npt.NDArray[Any]],
-    keys: list[OrderField],
-    after: Cursor,
-    *,
-    descending: bool,
+    snapshot: Snapshot, columns: list[npt.NDArray[Any]], keys: list[OrderField], after: Cursor, *, descending: bool
 ) -> _Mask:
     """Returns a mask of the rows that come after a cursor."""
     ids = snapshot.columns.ids
     order = ids.order()
     mask = np.zeros(len(order), np.bool_)
-    remaining_rows = (
-        order[: ids.position_before(after[-1])]
-        if descending
-        else order[ids.position_after(after[-1]) :]
-    )
+    remaining_rows = order[: ids.position_before(after[-1])] if descending else order[ids.position_after(after[-1]) :]
     mask[remaining_rows] = True
-    for column, order_field, value in zip(
-        reversed(columns), reversed(keys), reversed(after[:-1]), strict=True
-    ):
+    for column, order_field, value in zip(reversed(columns), reversed(keys), reversed(after[:-1]), strict=True):
         cursor_key = _cursor_sort_key(snapshot, order_field, value)
         mask = (column > cursor_key) | ((column == cursor_key) & mask)
     return mask
@@ -221,12 +201,7 @@ def _cursor_sort_key(snapshot: Snapshot, order_field: OrderField, value: Any) ->
 
 
 def _select_top_rows(
-    snapshot: Snapshot,
-    mask: _Mask,
-    columns: list[npt.NDArray[Any]],
-    max_rows: int,
-    *,
-    descending: bool,
+    snapshot: Snapshot, mask: _Mask, columns: list[npt.NDArray[Any]], max_rows: int, *, descending: bool
 ) -> _Rows:
     """Returns the first `max_rows` rows in multi-key order, using a partial sort.
 
@@ -244,21 +219,13 @@ def _select_top_rows(
         return np.concatenate(
             [
                 _sort_rows(snapshot, leading_rows, columns, descending=descending),
-                _select_top_rows(
-                    snapshot,
-                    is_tied,
-                    columns[1:],
-                    max_rows - len(leading_rows),
-                    descending=descending,
-                ),
+                _select_top_rows(snapshot, is_tied, columns[1:], max_rows - len(leading_rows), descending=descending),
             ]
         )
     return _sort_rows(snapshot, rows, columns, descending=descending)
 
 
-def _sort_rows(
-    snapshot: Snapshot, rows: _Rows, columns: list[npt.NDArray[Any]], *, descending: bool
-) -> _Rows:
+def _sort_rows(snapshot: Snapshot, rows: _Rows, columns: list[npt.NDArray[Any]], *, descending: bool) -> _Rows:
     by_id = np.argsort(snapshot.columns.ids.column(rows), kind="stable")
     rows = rows[by_id[::-1] if descending else by_id]
     return rows[np.lexsort([column[rows] for column in reversed(columns)])]

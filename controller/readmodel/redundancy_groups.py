@@ -56,10 +56,7 @@ class GroupIndex:
     """
 
     def __init__(
-        self,
-        state: FederationState,
-        columns: NodeColumns,
-        list_unread: Callable[[], Iterable[str] | None],
+        self, state: FederationState, columns: NodeColumns, list_unread: Callable[[], Iterable[str] | None]
     ) -> None:
         self._state, self._columns, self._list_unread = state, columns, list_unread
         #: Node IDs by label and value. Outdated entries are removed when they are looked up.
@@ -189,8 +186,7 @@ class GroupIndex:
             row
             for domain, node in self._permit_holders
             # A permit stays behind when its node moves to another domain.
-            if (row := columns.ids.find_row(node)) is not None
-            and domains[domain_codes[row]] == domain
+            if (row := columns.ids.find_row(node)) is not None and domains[domain_codes[row]] == domain
         ]
 
     def _index_permit(self, holders: set[tuple[str, str]], domain: str, subject: str) -> None:

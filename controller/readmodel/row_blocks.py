@@ -22,9 +22,7 @@ from souverix.internal.v1 import snapshot_pb2
 _LAYOUT = [(name, dtype.str) for name, dtype in SAVED_COLUMNS.items()]
 
 #: Identifies the format. It changes with the columns or their meaning, which invalidates all stored blocks.
-FORMAT_ID: Final = hashlib.sha256(
-    repr((SUMMARY_VERSION, _LAYOUT, DomainInputs._fields)).encode()
-).hexdigest()[:16]
+FORMAT_ID: Final = hashlib.sha256(repr((SUMMARY_VERSION, _LAYOUT, DomainInputs._fields)).encode()).hexdigest()[:16]
 
 
 def encode_block(block: RowBlock) -> bytes:

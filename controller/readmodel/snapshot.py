@@ -59,31 +59,20 @@ class Snapshot:
         self.now_ms = now_ms
         self._unacknowledged_domains = set(unacknowledged_domains)
         self._unreachable_domains = {
-            domain: since_ms
-            for domain, since_ms in unreachable_since_ms.items()
-            if since_ms is not None
+            domain: since_ms for domain, since_ms in unreachable_since_ms.items() if since_ms is not None
         }
 
     @classmethod
-    def from_freshness(
-        cls, columns: NodeColumns, freshness: Freshness, domains: Sequence[str]
-    ) -> Snapshot:
+    def from_freshness(cls, columns: NodeColumns, freshness: Freshness, domains: Sequence[str]) -> Snapshot:
         """Returns a snapshot for queries about `domains`, at the time of `freshness`."""
         return cls(
-            columns,
-            freshness.now_ms,
-            freshness.unreachable_domains(domains),
-            freshness.unacknowledged_domains(domains),
+            columns, freshness.now_ms, freshness.unreachable_domains(domains), freshness.unacknowledged_domains(domains)
         )
 
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
         """Returns the selected rows of a stored or computed column."""
         if name == "trust":
-            return (
-                self._all_scores
-                if rows is ALL_ROWS
-                else compute_trust_scores(self.trust_concerns(rows))
-            )
+            return self._all_scores if rows is ALL_ROWS else compute_trust_scores(self.trust_concerns(rows))
         if name.startswith(CURRENT_PREFIX):
             return self._current_status(name.removeprefix(CURRENT_PREFIX), rows)
         if name == "last_known_ms":
@@ -99,9 +88,7 @@ class Snapshot:
             return self._behind_ms(rows)
         if name == "compliance_score":
             rules, violations = self.column("rules", rows), self.column("violations", rows)
-            return np.where(
-                rules > 0, (rules - violations) / np.maximum(rules, 1), NO_COMPLIANCE_SCORE
-            )
+            return np.where(rules > 0, (rules - violations) / np.maximum(rules, 1), NO_COMPLIANCE_SCORE)
         if name == "pending_updates":
             return np.asarray(sum(self.column(kind, rows).astype(np.int32) for kind in UPDATES))
         if name == "pending_rollouts":
@@ -121,9 +108,7 @@ class Snapshot:
         if name in ("mode_since_ms", "relay") and self._unreachable_domains:
             recorded_values = self.columns.column(name, rows)
             empty_value = recorded_values.dtype.type(NEVER if name == "mode_since_ms" else 0)
-            known_values: Column = np.where(
-                self._get_unreachable_since_ms(rows) == NEVER, recorded_values, empty_value
-            )
+            known_values: Column = np.where(self._get_unreachable_since_ms(rows) == NEVER, recorded_values, empty_value)
             return known_values
         return self.columns.column(name, rows)
 
@@ -131,9 +116,7 @@ class Snapshot:
         """Returns each node's bitmask of concerns that lower its trust score (see
         `controller/fleet/trust_score.py`).
         """
-        return compute_trust_concerns(
-            self.columns, rows, self._unchanged_until_ms(rows), self.now_ms
-        )
+        return compute_trust_concerns(self.columns, rows, self._unchanged_until_ms(rows), self.now_ms)
 
     @cached_property
     def _all_scores(self) -> Column:
@@ -145,24 +128,13 @@ class Snapshot:
         return self._find_pending_rollouts(ALL_ROWS)
 
     def _find_pending_rollouts(self, rows: Rows) -> Column:
-        row_indexes, count_pending = (
-            np.arange(len(self.columns))[rows],
-            self.columns.pending_rollouts,
-        )
-        return (
-            count_pending(row_indexes, self.now_ms)
-            if count_pending
-            else np.full(len(row_indexes), NOT_COUNTED)
-        )
+        row_indexes, count_pending = (np.arange(len(self.columns))[rows], self.columns.pending_rollouts)
+        return count_pending(row_indexes, self.now_ms) if count_pending else np.full(len(row_indexes), NOT_COUNTED)
 
-    def in_stages(
-        self, stages: Collection[LifecycleStage], rows: Rows = ALL_ROWS
-    ) -> npt.NDArray[np.bool_]:
+    def in_stages(self, stages: Collection[LifecycleStage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:
         """Returns a mask of the nodes that are in any of the given lifecycle stages."""
         phases = [stage.phase for stage in stages if not stage.state]
-        states = self.columns.values["lifecycle_state"].existing_codes(
-            stage.state for stage in stages
-        )
+        states = self.columns.values["lifecycle_state"].existing_codes(stage.state for stage in stages)
         mask = is_one_of(self.column("recorded_phase", rows), phases)
         return mask | is_one_of(self.column("lifecycle_state", rows), states)
 
@@ -238,13 +210,9 @@ class Snapshot:
         until_ms = self.columns.column("unchanged_until_ms", rows)
         if not self._unreachable_domains:
             return until_ms
-        unreachable_since_ms = self._unreachable_since_by_domain_code[
-            self.columns.column("domain", rows)
-        ]
+        unreachable_since_ms = self._unreachable_since_by_domain_code[self.columns.column("domain", rows)]
         capped_ms: Column = np.where(
-            (until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER),
-            unreachable_since_ms,
-            until_ms,
+            (until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER), unreachable_since_ms, until_ms
         )
         return capped_ms
 

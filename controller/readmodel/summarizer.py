@@ -5,9 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from controller.fleet.state_view import (
-    StateView,
-)
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import LocatedNode
 from controller.readmodel.drift_cache import (
@@ -50,9 +48,7 @@ class Summarizer:
         )
         return RowInputs(self.domain_inputs.get(draft.domain), digest)
 
-    def _finish(
-        self, analyzer: DriftAnalyzer, draft: SummaryDraft, row_inputs: RowInputs
-    ) -> NodeSummary:
+    def _finish(self, analyzer: DriftAnalyzer, draft: SummaryDraft, row_inputs: RowInputs) -> NodeSummary:
         cache_key = self.domain_inputs.cache_key(*row_inputs, draft.fields["tags"])
         if (comparison := self.comparisons.get(cache_key)) is not None:
             return draft.finish(comparison, sys.maxsize)

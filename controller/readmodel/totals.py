@@ -40,14 +40,7 @@ SUMMED = (
 )
 
 #: Open-ended fields, which are counted per distinct value.
-DISTRIBUTIONS = (
-    "release",
-    "lifecycle_state",
-    "target_versions",
-    "governing_policy",
-    "drift_score",
-    "drift_kinds",
-)
+DISTRIBUTIONS = ("release", "lifecycle_state", "target_versions", "governing_policy", "drift_score", "drift_kinds")
 
 #: The fields behind `NodeSums.count_confirmed` and `NodeSums.count_limited`.
 EVIDENCE_FIELDS = frozenset({*REPORTED_STATUSES, "unchanged_until_ms", "has_limits"})
@@ -67,10 +60,7 @@ MAX_GROUPS = 1_024
 Distributions = dict[str, Counter[Any]]
 
 #: Matrix layout: the width and first column of each field. Column 0 is the node count.
-_SIZES = {
-    **ENUMS,
-    **dict.fromkeys((*SUMMED, *_CONFIRMED_TOTALS.values(), *_LIMITED_TOTALS.values()), 1),
-}
+_SIZES = {**ENUMS, **dict.fromkeys((*SUMMED, *_CONFIRMED_TOTALS.values(), *_LIMITED_TOTALS.values()), 1)}
 _STARTS = dict(zip(_SIZES, accumulate(_SIZES.values(), initial=1), strict=False))
 _WIDTH = 1 + sum(_SIZES.values())
 
@@ -199,9 +189,7 @@ class Totals:
         if interned_values is None:
             distinct_values, codes = np.unique(array, return_inverse=True)
             interned_values = distinct_values.tolist()
-        pairs, counts = np.unique(
-            domains * np.int64(len(interned_values)) + codes, return_counts=True
-        )
+        pairs, counts = np.unique(domains * np.int64(len(interned_values)) + codes, return_counts=True)
         for pair, count in zip(pairs.tolist(), counts.tolist(), strict=True):
             domain, code = divmod(pair, len(interned_values))
             self._add(domain, name, interned_values[code], delta * count)
@@ -261,16 +249,11 @@ class Totals:
 
     def change_count_in(self, domains: Sequence[int]) -> int:
         """Returns a counter that increases whenever the totals of any of the given domains change."""
-        return int(
-            self._change_counts[[code for code in domains if code < len(self._change_counts)]].sum()
-        )
+        return int(self._change_counts[[code for code in domains if code < len(self._change_counts)]].sum())
 
     def aggregate_numeric(self, domains: Sequence[int]) -> NodeSums:
         """Like `aggregate`, but omits the distributions and caches nothing. Use this for ad hoc groups of domains."""
-        return NodeSums(
-            self._sum_rows([code for code in domains if code < len(self._matrix)]),
-            _new_distributions(),
-        )
+        return NodeSums(self._sum_rows([code for code in domains if code < len(self._matrix)]), _new_distributions())
 
     def clear_groups(self) -> None:
         """Drops all cached groups. Call this when the domain tree changes."""
@@ -285,9 +268,7 @@ class Totals:
         if len(self._groups) == MAX_GROUPS:
             evicted_codes, evicted = self._groups.popitem(last=False)
             for code in evicted_codes:
-                self._groups_by_domain[code] = [
-                    group for group in self._groups_by_domain[code] if group is not evicted
-                ]
+                self._groups_by_domain[code] = [group for group in self._groups_by_domain[code] if group is not evicted]
         sums = self._groups[codes] = self._sum_distributions(codes)
         for code in codes:
             self._groups_by_domain.setdefault(code, []).append(sums)

@@ -17,9 +17,7 @@ from souverix.trust.identity import Kind
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_FILES
 
 
-def compute_trust_concerns(
-    columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int
-) -> Column:
+def compute_trust_concerns(columns: NodeColumns, rows: Rows, known_until_ms: Column, now_ms: int) -> Column:
     """Returns each node's bitmask of concerns that lower its trust score.
 
     Each distinct issuer, and each distinct set of installed software in a domain, is evaluated only once.
@@ -32,38 +30,23 @@ def compute_trust_concerns(
     """
     assert columns.state_view is not None  # noqa: S101 always set for columns that are queried
     evaluator = ConcernEvaluator(columns.state_view, now_ms)
-    domains, installed, issuers = (
-        columns.values[name].values for name in ("domain", "installed", "issuer")
-    )
+    domains, installed, issuers = (columns.values[name].values for name in ("domain", "installed", "issuer"))
     width = len(installed)
     pairs = columns.column("domain", rows) * np.int64(width) + columns.column("installed", rows)
     concerns = (
         columns.column("doubts", rows)
         | _map_distinct(
-            lambda pair: evaluator.software_concerns(
-                domains[pair // width], installed[pair % width]
-            ),
-            pairs,
-            int,
+            lambda pair: evaluator.software_concerns(domains[pair // width], installed[pair % width]), pairs, int
         )
-        | _map_distinct(
-            lambda code: evaluator.issuer_concerns(issuers[code]),
-            columns.column("issuer", rows),
-            int,
-        )
+        | _map_distinct(lambda code: evaluator.issuer_concerns(issuers[code]), columns.column("issuer", rows), int)
     )
     has_key_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
     codes = columns.column("domain", rows)
-    concerns |= has_key_files * _map_distinct(
-        lambda code: evaluator.get_key_file_concerns(domains[code]), codes, int
-    )
+    concerns |= has_key_files * _map_distinct(lambda code: evaluator.get_key_file_concerns(domains[code]), codes, int)
     attestation_old_ms, until_ms = (
-        columns.column(column_name, rows)
-        for column_name in ("attestation_old_ms", "attested_until_ms")
+        columns.column(column_name, rows) for column_name in ("attestation_old_ms", "attested_until_ms")
     )
-    all_concerns: Column = evaluator.add_age_concerns(
-        concerns, attestation_old_ms, until_ms, known_until_ms
-    )
+    all_concerns: Column = evaluator.add_age_concerns(concerns, attestation_old_ms, until_ms, known_until_ms)
     return all_concerns
 
 
@@ -72,9 +55,7 @@ def compute_trust_scores(concerns: Column) -> Column:
     return _map_distinct(compute_trust_score, concerns, float)
 
 
-def invalidate_trust_after_commit(
-    columns: NodeColumns, state: FederationState, applied_commit: AppliedCommit
-) -> None:
+def invalidate_trust_after_commit(columns: NodeColumns, state: FederationState, applied_commit: AppliedCommit) -> None:
     """Marks rows as stale if a commit changes the revocations, TPM allowlists or TPM manufacturers that apply
     to them.
     """
@@ -85,14 +66,11 @@ def invalidate_trust_after_commit(
             _mark_revoked(columns, state, domain, subject)
         elif collection in (ENTRIES, MANUFACTURERS) or (
             # Deleting a domain also removes its TPM allowlist.
-            (collection, aspect) == ("domains", EXISTENCE)
-            and any(state.iter_subjects(domain, ENTRIES))
+            (collection, aspect) == ("domains", EXISTENCE) and any(state.iter_subjects(domain, ENTRIES))
         ):
             changed_domains.add(domain)
     for domain in changed_domains:
-        in_site = columns.in_domains(
-            set(state.authority.list_subtree(enrolling_domain(state, domain)))
-        )
+        in_site = columns.in_domains(set(state.authority.list_subtree(enrolling_domain(state, domain))))
         columns.mark_stale(in_site & (columns.column("key_storage") > KEY_STORAGE_FILES), READ)
 
 

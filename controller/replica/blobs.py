@@ -101,12 +101,8 @@ class BlobStore:
 
     async def missing(self, digests: Iterable[str]) -> list[str]:
         """Returns the digests that are not in the store, in order. Skips duplicate and invalid digests."""
-        paths = {
-            digest: self._path(digest) for digest in digests if DIGEST_PATTERN.fullmatch(digest)
-        }
-        return await asyncio.to_thread(
-            lambda: [digest for digest, path in paths.items() if not path.exists()]
-        )
+        paths = {digest: self._path(digest) for digest in digests if DIGEST_PATTERN.fullmatch(digest)}
+        return await asyncio.to_thread(lambda: [digest for digest, path in paths.items() if not path.exists()])
 
     async def missing_for_owners(self, claimed: Iterable[ContentClaim]) -> list[ContentClaim]:
         """Returns the (domain, chunk) pairs that still require an upload. Skips duplicate and invalid pairs."""
@@ -124,9 +120,7 @@ class BlobStore:
         """
         path = self._path(digest)
         if len(data) > MAX_CHUNK_BYTES:
-            raise InvalidChunk(
-                f"chunk {digest} is too large ({len(data)} bytes, limit {MAX_CHUNK_BYTES})"
-            )
+            raise InvalidChunk(f"chunk {digest} is too large ({len(data)} bytes, limit {MAX_CHUNK_BYTES})")
         if sha256_digest(data) != digest:
             raise InvalidChunk(f"the content of chunk {digest} does not match its digest")
         async with self._write_lock:
@@ -151,9 +145,7 @@ class BlobStore:
 
     def _path(self, digest: str) -> Path:
         if not DIGEST_PATTERN.fullmatch(digest):
-            raise InvalidChunk(
-                f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits"
-            )
+            raise InvalidChunk(f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits")
         name = digest.partition(":")[2]
         return self.directory / name[:2] / name
 
@@ -181,9 +173,7 @@ class BlobStore:
             return
         path.parent.mkdir(parents=True, exist_ok=True)
         if self._size_bytes + len(data) > (limit_bytes := self._get_limit_bytes()):
-            raise StoreFull(
-                f"the blob store is full ({self._size_bytes} of {limit_bytes} bytes used)"
-            )
+            raise StoreFull(f"the blob store is full ({self._size_bytes} of {limit_bytes} bytes used)")
         write_durably(path, data, private=True)
         sync_directory(self.directory)
         self._size_bytes += len(data)

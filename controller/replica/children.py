@@ -38,9 +38,7 @@ def build_child_declaration(
     mode = authority_pb2.SYNC_MODE_MANUAL if is_air_gapped else authority_pb2.SYNC_MODE_CONTINUOUS
     return DomainDeclaration(
         domain=domain,
-        spec=domain_pb2.DomainSpec(
-            parent=parent.domain, display_name=domain, kind=DOMAIN_KINDS[level]
-        ),
+        spec=domain_pb2.DomainSpec(parent=parent.domain, display_name=domain, kind=DOMAIN_KINDS[level]),
         master_of_record=get_controller_id_for_domain(domain),
         level=level,
         controller=get_controller_id_for_domain(domain),
@@ -58,14 +56,11 @@ def get_child_controllers(config: ControllerConfig, state: FederationState) -> d
         controller: domain
         for parent in authority_table.find_domains_represented_by(config.controller.id)
         for domain in authority_table.list_children(parent)
-        if (controller := authority_table.records[domain].controller)
-        and is_known_domain(state, domain)
+        if (controller := authority_table.records[domain].controller) and is_known_domain(state, domain)
     }
 
 
-def is_child_controller(
-    config: ControllerConfig, state: FederationState, controller: str, domain: str
-) -> bool:
+def is_child_controller(config: ControllerConfig, state: FederationState, controller: str, domain: str) -> bool:
     """Returns whether `get_child_controllers` maps `controller` to `domain`, without listing the other children."""
     record = state.authority.records.get(domain)
     return (
@@ -77,9 +72,7 @@ def is_child_controller(
     )
 
 
-def id_conflict_reason(
-    state: FederationState, domain: str, controller: str, parent: str, source: str = ""
-) -> str:
+def id_conflict_reason(state: FederationState, domain: str, controller: str, parent: str, source: str = "") -> str:
     """Returns why a new child of `parent` cannot use these IDs, or "" if no conflict is known locally.
 
     If the child is created by a domain move, `source` is the ID of the domain being moved.
@@ -105,8 +98,4 @@ def id_reserved_reason(state: FederationState, domain: str, parent: str, source:
     `parent` and `source` identify the caller's own move, if any, whose reservation is not a conflict.
     """
     move = find_reserving_move(state, domain, parent, source)
-    return (
-        f"domain ID {domain} is permanently reserved for the successor of {move.source}"
-        if move
-        else ""
-    )
+    return f"domain ID {domain} is permanently reserved for the successor of {move.source}" if move else ""

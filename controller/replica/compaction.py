@@ -87,10 +87,7 @@ class LogCompactor:
     async def _archive(self) -> None:
         replica, log = self._replica, self._log
         applied_bytes, end_offset = replica.applied_bytes, replica.state.next_offset
-        if (
-            applied_bytes - self._archived_bytes >= SEGMENT_BYTES
-            or end_offset - log.archived_to >= SEGMENT_COMMITS
-        ):
+        if applied_bytes - self._archived_bytes >= SEGMENT_BYTES or end_offset - log.archived_to >= SEGMENT_COMMITS:
             started_s = time.monotonic()
             # Leave newer commits to the next pass. Under sustained load, this pass would never reach the trim.
             while log.archived_to < end_offset and (segment := await log.archive_next()):
@@ -111,10 +108,7 @@ class LogCompactor:
         if size_bytes > self._budget_bytes:
             safe_offset = await self._safe_offset(size_bytes)
             for segment in segments:
-                if (
-                    size_bytes <= TRIM_TARGET_FRACTION * self._budget_bytes
-                    or segment.end > safe_offset
-                ):
+                if size_bytes <= TRIM_TARGET_FRACTION * self._budget_bytes or segment.end > safe_offset:
                     break
                 started_s = time.monotonic()
                 await log.trim(leadership, segment)
@@ -146,9 +140,7 @@ class LogCompactor:
         storage = self._log.last_storage
         reported_bytes = storage.store.quota_bytes if storage and storage.store else None
         quota_bytes = reported_bytes or self._replica.config.log.assumed_quota_gib * 1024**3
-        return min(
-            MAX_RETAINED_BUDGETS * self._budget_bytes, MAX_RETAINED_QUOTA_FRACTION * quota_bytes
-        )
+        return min(MAX_RETAINED_BUDGETS * self._budget_bytes, MAX_RETAINED_QUOTA_FRACTION * quota_bytes)
 
     async def _safe_offset(self, size_bytes: int) -> int:
         """Returns the offset up to which the store can be trimmed."""

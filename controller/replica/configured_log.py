@@ -19,13 +19,7 @@ from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword, TlsFiles
 from controller.eventlog.etcd.executable import find_etcd
 from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
-from controller.eventlog.local_log import (
-    EMBEDDED_ETCD_DIR,
-    MEMBER_DIR,
-    SQLITE_FILE,
-    MovedLog,
-    is_shared,
-)
+from controller.eventlog.local_log import EMBEDDED_ETCD_DIR, MEMBER_DIR, SQLITE_FILE, MovedLog, is_shared
 from controller.eventlog.membership import ClusterMember, Membership
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
@@ -58,9 +52,7 @@ async def open_store(config: ControllerConfig) -> AsyncIterator[StoredLog]:
         DATA_FORMAT.mark(directory)
     except OSError as error:
         advice = "; free up disk space" if error.errno == errno.ENOSPC else ""
-        raise ConfigError(
-            f"failed to create controller.data_dir {directory}: {error.strerror}{advice}"
-        ) from error
+        raise ConfigError(f"failed to create controller.data_dir {directory}: {error.strerror}{advice}") from error
     _require_not_moved(config)
     async with contextlib.AsyncExitStack() as stack:
         log: StoredLog
@@ -110,9 +102,7 @@ def read_membership(config: ControllerConfig) -> Membership | None:
     try:
         return Membership.read(directory)
     except (ValueError, TypeError) as error:
-        raise LogRequestRejected(
-            f"failed to parse the etcd membership file in {directory}: {error}"
-        ) from error
+        raise LogRequestRejected(f"failed to parse the etcd membership file in {directory}: {error}") from error
 
 
 def _load_cluster_member(config: ControllerConfig) -> ClusterMember | None:
@@ -185,9 +175,7 @@ def _build_etcd_access(settings: LogSection) -> EtcdAccess:
     tls = None
     if section.ca:
         tls = TlsFiles(
-            Path(section.ca),
-            Path(section.cert) if section.cert else None,
-            Path(section.key) if section.key else None,
+            Path(section.ca), Path(section.cert) if section.cert else None, Path(section.key) if section.key else None
         )
     password = None
     if section.user:

@@ -74,10 +74,7 @@ class ContentFeed:
     def set_followers(self, replicas: Iterable[str]) -> None:
         """Updates the set of other replicas. A new replica is treated as if it had just polled."""
         now_s, previous_followers = time.monotonic(), self._followers
-        self._followers = {
-            replica: previous_followers.get(replica) or _Follower(now_s, now_s)
-            for replica in replicas
-        }
+        self._followers = {replica: previous_followers.get(replica) or _Follower(now_s, now_s) for replica in replicas}
 
     def record_heartbeat(self, replica: str) -> None:
         """Records that `replica` is alive."""
@@ -91,15 +88,9 @@ class ContentFeed:
 
     def unscanned_replicas(self) -> set[str]:
         """Returns the replicas whose content index has not been scanned since startup."""
-        return {
-            replica
-            for replica, follower in self._followers.items()
-            if not follower.is_index_scanned
-        }
+        return {replica for replica, follower in self._followers.items() if not follower.is_index_scanned}
 
-    async def poll(
-        self, request: content_pb2.GetAdditionsRequest
-    ) -> content_pb2.GetAdditionsResponse:
+    async def poll(self, request: content_pb2.GetAdditionsRequest) -> content_pb2.GetAdditionsResponse:
         """Records the caller's replication position and returns the next additions, long-polling if there are none."""
         is_same_epoch = request.epoch == self._epoch
         position = min(request.position, self._position) if is_same_epoch else 0
@@ -114,11 +105,7 @@ class ContentFeed:
         oldest_position = self._position - len(self._items)
         first_position = max(position, oldest_position)
         items = list(
-            islice(
-                self._items,
-                first_position - oldest_position,
-                first_position - oldest_position + PAGE_ITEMS,
-            )
+            islice(self._items, first_position - oldest_position, first_position - oldest_position + PAGE_ITEMS)
         )
         return content_pb2.GetAdditionsResponse(
             epoch=self._epoch,
@@ -137,16 +124,12 @@ class ContentFeed:
         def is_done() -> bool:
             cutoff_s = time.monotonic() - FOLLOWER_TIMEOUT_S
             return not any(
-                follower.position < position
-                and follower.last_seen_s > cutoff_s
-                and not follower.problem
+                follower.position < position and follower.last_seen_s > cutoff_s and not follower.problem
                 for follower in self._followers.values()
             )
 
         def has_copy() -> bool:
-            return is_done() or any(
-                follower.position >= position for follower in self._followers.values()
-            )
+            return is_done() or any(follower.position >= position for follower in self._followers.values())
 
         while not has_copy():
             await self._wait_until(has_copy, REPLICATION_GRACE_S)

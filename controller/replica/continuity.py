@@ -157,14 +157,10 @@ class ContinuityGuard:
         # replica has applied all earlier commits. If the store was replaced, rely only on the incarnation announced in
         # etcd.
         adopted_incarnation = (
-            await self.announced_incarnation()
-            if continuity is Continuity.OTHER_LOG
-            else log_incarnation
+            await self.announced_incarnation() if continuity is Continuity.OTHER_LOG else log_incarnation
         )
         is_restored = stored.has_ended or continuity is not Continuity.SAME
-        needs_new_incarnation = is_restored and not "" < stored.incarnation < without_placeholder(
-            adopted_incarnation
-        )
+        needs_new_incarnation = is_restored and not "" < stored.incarnation < without_placeholder(adopted_incarnation)
         incarnation = known_incarnation = max(incarnation, adopted_incarnation)
         if needs_new_incarnation:
             incarnation = choose_incarnation_after(known_incarnation)
@@ -175,9 +171,7 @@ class ContinuityGuard:
             # The store can be restored again between the announcement and its result.
             if announced_incarnation > known_incarnation:
                 incarnation = announced_incarnation
-        await asyncio.to_thread(
-            self.incarnation_file.advance, incarnation, required=needs_new_incarnation
-        )
+        await asyncio.to_thread(self.incarnation_file.advance, incarnation, required=needs_new_incarnation)
         if continuity is not Continuity.SAME:
             # Otherwise a restart would detect the same restore again.
             await self._update_witness()
@@ -191,8 +185,7 @@ class ContinuityGuard:
         """Makes `run` fail if an etcd restore has rolled back this replica's latest election. Raises `LogError`."""
         if await self._is_election_rolled_back(self.fencing_token):
             self._mismatch = (
-                "the store was restored to a state before the election with fencing token "
-                f"{self.fencing_token}"
+                f"the store was restored to a state before the election with fencing token {self.fencing_token}"
             )
             self._mismatch_found.set()
 
@@ -243,10 +236,7 @@ class ContinuityGuard:
             self._persisted = witness
         except OSError as error:
             if str(error) != self._logged_error:
-                _log.error(
-                    "failed to persist the last known event log position",
-                    extra={"error": str(error)},
-                )
+                _log.error("failed to persist the last known event log position", extra={"error": str(error)})
             self._logged_error = str(error)
 
     def _persist(self, witness: Witness, incarnation: str) -> None:
@@ -284,9 +274,7 @@ class IncarnationFile:
         """
         with self._lock:
             self._store(
-                StoredIncarnation(
-                    max(without_placeholder(incarnation), self.load().incarnation), has_ended=True
-                )
+                StoredIncarnation(max(without_placeholder(incarnation), self.load().incarnation), has_ended=True)
             )
 
     def _store(self, content: StoredIncarnation) -> None:
@@ -305,6 +293,4 @@ class IncarnationFile:
         except OSError as error:
             if required:
                 raise
-            _log.warning(
-                "failed to persist the controller's incarnation number", extra={"error": str(error)}
-            )
+            _log.warning("failed to persist the controller's incarnation number", extra={"error": str(error)})

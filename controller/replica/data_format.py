@@ -23,6 +23,4 @@ def check_data_format(data_dir: Path) -> None:
     except UnsupportedFormat as error:
         raise ConfigError(f"controller.data_dir {error}") from error
     except OSError as error:
-        raise ConfigError(
-            f"failed to read controller.data_dir {data_dir}: {error.strerror}"
-        ) from error
+        raise ConfigError(f"failed to read controller.data_dir {data_dir}: {error.strerror}") from error

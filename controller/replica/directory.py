@@ -45,13 +45,9 @@ class ReplicaDirectory:
         """Returns all replicas, keyed and sorted by ID. Raises `LogError`."""
         records = await self.etcd.records(MAX_REPLICAS) if self.etcd is not None else []
         other_replicas = [
-            replica
-            for replica in map(replica_pb2.Replica.FromString, records)
-            if replica.id != self.local_record.id
+            replica for replica in map(replica_pb2.Replica.FromString, records) if replica.id != self.local_record.id
         ]
-        replicas = sorted(
-            [self.local_record, *other_replicas[: MAX_REPLICAS - 1]], key=lambda replica: replica.id
-        )
+        replicas = sorted([self.local_record, *other_replicas[: MAX_REPLICAS - 1]], key=lambda replica: replica.id)
         return {replica.id: replica for replica in replicas}
 
     async def get_live_replicas(self) -> set[str]:
@@ -92,9 +88,7 @@ def _detect_local_address(endpoints: Sequence[str], listen_address: str) -> str:
     """Returns this host's address on the route to etcd, with the port of `listen_address`, or "" if unknown. Blocks."""
     for endpoint, family in product(endpoints, (socket.AF_INET, socket.AF_INET6)):
         with suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(
-                split_host_port(endpoint.rpartition("://")[2])
-            )  # Selects a route, sends nothing.
+            probe.connect(split_host_port(endpoint.rpartition("://")[2]))  # Selects a route, sends nothing.
             return join_host_port(probe.getsockname()[0], split_host_port(listen_address)[1])
     return ""
 

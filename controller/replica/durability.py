@@ -59,26 +59,20 @@ class DurabilityTracker:
         """Returns the highest sequence number of `stream` that is known to be durable at `domain`, or 0."""
         return self._vectors.get(domain, {}).get(stream, 0)
 
-    def durable_domains(
-        self, positions: Iterable[EventPosition], candidates: Sequence[str]
-    ) -> list[str]:
+    def durable_domains(self, positions: Iterable[EventPosition], candidates: Sequence[str]) -> list[str]:
         """Returns the domains among `candidates` at which all `positions` are durable."""
         required = list(positions)
         return [
             domain
             for domain in candidates
-            if all(
-                self.durable_sequence(domain, stream) >= sequence for stream, sequence in required
-            )
+            if all(self.durable_sequence(domain, stream) >= sequence for stream, sequence in required)
         ]
 
     async def wait(self, domain: str, positions: Sequence[EventPosition], timeout_s: float) -> bool:
         """Waits until all `positions` are durable at `domain`. Returns False on timeout."""
 
         def is_reached() -> bool:
-            return all(
-                self.durable_sequence(domain, stream) >= sequence for stream, sequence in positions
-            )
+            return all(self.durable_sequence(domain, stream) >= sequence for stream, sequence in positions)
 
         if is_reached():
             return True

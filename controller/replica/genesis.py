@@ -13,9 +13,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, signing_key_pb2
 
 
-def create_genesis(
-    root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str
-) -> facts_pb2.Genesis:
+def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str) -> facts_pb2.Genesis:
     """Creates the federation's first record, signed with the root key.
 
     The record assigns the root `domain` to `controller`, and authorizes `key` as the controller's signing key.
@@ -34,12 +32,7 @@ def create_genesis(
             ),
             reason="genesis",
         ),
-        key=facts_pb2.KeyGrant(
-            controller=controller,
-            domain=domain,
-            key_id=key.key_id,
-            public_key=key.public_key,
-        ),
+        key=facts_pb2.KeyGrant(controller=controller, domain=domain, key_id=key.key_id, public_key=key.public_key),
     )
     genesis.signature = root.sign(genesis_message(genesis))
     return genesis
@@ -75,9 +68,7 @@ def create_later_genesis(
             key_id=compute_key_id(public_key),
             public_key=public_key,
         ),
-        previous_hashes=list(
-            dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))
-        ),
+        previous_hashes=list(dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))),
         successions=successions,
         revokes_former_keys=revokes_former_keys,
     )

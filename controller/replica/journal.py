@@ -20,20 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from controller.errors.exceptions import (
-    JournalClosed,
-    JournalError,
-    JournalOverloaded,
-    WriteOutcomeUnknown,
-)
-from controller.eventlog.errors import (
-    CommitTooLarge,
-    Fenced,
-    HeadMoved,
-    LogError,
-    LogRequestRejected,
-    LogUnavailable,
-)
+from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
+from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved, LogError, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
 from controller.replica.epoch_nonce import EpochNonce
 from controller.scheduling.tasks import cancel_and_wait
@@ -87,9 +75,7 @@ class RebuildRequired(Exception):
     `affects_own_events` is true if the latest events written by this controller may be invalid.
     """
 
-    def __init__(
-        self, known_invalidations: KnownInvalidations | None, *, affects_own_events: bool = False
-    ) -> None:
+    def __init__(self, known_invalidations: KnownInvalidations | None, *, affects_own_events: bool = False) -> None:
         super().__init__("previously applied events were invalidated")
         self.known_invalidations = known_invalidations
         self.affects_own_events = affects_own_events
@@ -176,9 +162,7 @@ class Journal:
         """The number of requests queued for the next commit."""
         return len(self._queue)
 
-    async def submit(
-        self, decide: Callable[[Proposal], T], traceparent: str = ""
-    ) -> CommitResult[T]:
+    async def submit(self, decide: Callable[[Proposal], T], traceparent: str = "") -> CommitResult[T]:
         """Calls `decide` to add events to the next commit, and returns once that commit is durable and applied.
 
         If `decide` raises an exception, its events are discarded and the exception propagates to the caller. If the
@@ -189,9 +173,7 @@ class Journal:
         if self._close_error is not None:
             raise self._close_error
         if len(self._queue) >= MAX_QUEUED_REQUESTS:
-            raise JournalOverloaded(
-                f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later"
-            )
+            raise JournalOverloaded(f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later")
         result_future: asyncio.Future[CommitResult[T]] = self._loop.create_future()
         self._queue.append(_Request(decide, result_future, traceparent))
         self._wake_event.set()
@@ -228,8 +210,7 @@ class Journal:
         finally:
             self._reject_in_flight(
                 WriteOutcomeUnknown(
-                    "this replica lost leadership before the write was confirmed; retry with the "
-                    "same request_id"
+                    "this replica lost leadership before the write was confirmed; retry with the same request_id"
                 )
             )
             # The task also exits if a log operation is cancelled.
@@ -254,12 +235,7 @@ class Journal:
     async def _commit_next(self) -> None:
         """Batches the queued requests into one commit, appends and applies it, and completes the requests."""
         proposal = Proposal(
-            self._state,
-            self.identity,
-            self.clock,
-            self._signer,
-            time.time_ns() // 1_000_000,
-            self._parent_ms(),
+            self._state, self.identity, self.clock, self._signer, time.time_ns() // 1_000_000, self._parent_ms()
         )
         await self._fill_proposal(proposal)
         self._last_batch_size = len(self._in_flight)
@@ -270,9 +246,7 @@ class Journal:
             self._complete_in_flight(None)
             return
         epoch_nonce = self._epoch_nonce.get(proposal.wall_ms, self._loop.time())
-        built_commit = proposal.build(
-            os.urandom(16), self._replica, self.fencing_token, epoch_nonce
-        )
+        built_commit = proposal.build(os.urandom(16), self._replica, self.fencing_token, epoch_nonce)
         traces = (result.request.trace for result in self._in_flight)
         try:
             with self._telemetry.append(len(self._in_flight), len(built_commit.data), traces):
@@ -281,9 +255,7 @@ class Journal:
             self._reject_in_flight(error)
             return
         except (Fenced, HeadMoved, LogRequestRejected) as error:
-            closed_error = JournalClosed(
-                f"nothing was written because this replica is no longer the leader: {error}"
-            )
+            closed_error = JournalClosed(f"nothing was written because this replica is no longer the leader: {error}")
             self._reject_in_flight(closed_error)
             self._fail(closed_error)
             return
@@ -295,12 +267,8 @@ class Journal:
             )
             self._fail(JournalClosed(f"this replica stepped down as leader: {error}"))
             return
-        applied_commit = self._state.apply(
-            built_commit.commit.offset, built_commit.commit, built_commit.prepared
-        )
-        rebuild_error = self._on_applied(
-            applied_commit, built_commit.commit, len(built_commit.data)
-        )
+        applied_commit = self._state.apply(built_commit.commit.offset, built_commit.commit, built_commit.prepared)
+        rebuild_error = self._on_applied(applied_commit, built_commit.commit, len(built_commit.data))
         if rebuild_error is None or not rebuild_error.affects_own_events:
             self._complete_in_flight(built_commit.commit.offset)
         if rebuild_error is not None:

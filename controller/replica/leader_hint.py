@@ -18,9 +18,7 @@ CACHE_TTL_S = 1.0
 def get_candidate_name(config: ControllerConfig) -> str:
     """Returns this replica's name in leader elections: "replica@address"."""
     listen = config.listen
-    return (
-        f"{config.controller.replica}@{listen.advertised_address(listen.address) or listen.address}"
-    )
+    return f"{config.controller.replica}@{listen.advertised_address(listen.address) or listen.address}"
 
 
 class LeaderHint:

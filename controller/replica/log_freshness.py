@@ -98,10 +98,7 @@ class LogFreshness:
             if self.is_stale != was_stale:
                 was_stale = self.is_stale
                 if was_stale:
-                    _log.warning(
-                        "event log unreachable; serving stale reads",
-                        extra={"age_s": int(self.age_s)},
-                    )
+                    _log.warning("event log unreachable; serving stale reads", extra={"age_s": int(self.age_s)})
                     self._expire_scopes()
                 else:
                     _log.info("event log reachable again")

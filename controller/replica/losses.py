@@ -10,11 +10,7 @@ from controller.fleet import log_rollback
 from controller.fleet.declared_secrets import iter_subject_secrets, list_secret_holders
 from controller.fleet.secret_keys import get_key_names
 from controller.fleet.state_view import get_resource_name
-from controller.fleet.supply.missing_content import (
-    describe_missing,
-    missing_content,
-    upload_command,
-)
+from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
 from controller.replica.revoked_writes import list_revoked_writes
@@ -40,16 +36,8 @@ async def list_losses(replica: Replica) -> list[Loss]:
     """
     audit_gaps = await _find_audit_gaps(replica)
     secrets = [loss async for loss in iter_in_slices(scan_secrets(replica)) if loss is not None]
-    decisions = [
-        loss async for loss in iter_in_slices(scan_voided_decisions(replica)) if loss is not None
-    ]
-    return [
-        *await list_revoked_writes(replica),
-        *decisions,
-        *audit_gaps,
-        *_find_missing_content(replica),
-        *secrets,
-    ]
+    decisions = [loss async for loss in iter_in_slices(scan_voided_decisions(replica)) if loss is not None]
+    return [*await list_revoked_writes(replica), *decisions, *audit_gaps, *_find_missing_content(replica), *secrets]
 
 
 def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
@@ -61,9 +49,7 @@ def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
     is_key_lost = cache(keys.is_lost)
     own_domains = state.authority.find_domains_represented_by(state.controller)
-    if not any(
-        is_key_lost(name) for domain in own_domains for name in get_key_names(state, domain)
-    ):
+    if not any(is_key_lost(name) for domain in own_domains for name in get_key_names(state, domain)):
         return
     for domain in sorted(state.authority.records):
         for subject in list_secret_holders(state, domain):
@@ -131,23 +117,14 @@ async def _find_audit_gaps(replica: Replica) -> list[Loss]:
 def _recovered_offsets(state: FederationState, domain: str, current_origin: Origin) -> range:
     """Returns the log offsets of the events that were recovered or re-appended after the last restore."""
     since_ms, offsets = 0, []
-    if (
-        write := state.winner(log_rollback.rollback_record_key(domain, current_origin.controller))
-    ) is not None:
+    if (write := state.winner(log_rollback.rollback_record_key(domain, current_origin.controller))) is not None:
         record = write.body()
-        since_ms = (
-            record.time.ToMilliseconds() - (record.repeats + 1) * log_rollback.REPEAT_WINDOW_MS
-        )
+        since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * log_rollback.REPEAT_WINDOW_MS
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
         offsets.append(index.require_offset(write.sequence))
     for stream, stream_state in state.streams.items():
-        if (
-            stream.origin.controller == current_origin.controller
-            and stream.origin != current_origin
-        ):
+        if stream.origin.controller == current_origin.controller and stream.origin != current_origin:
             first_sequence = stream_state.index.first_after(since_ms)
             if first_sequence <= stream_state.received:
-                offsets += map(
-                    stream_state.index.require_offset, (first_sequence, stream_state.received)
-                )
+                offsets += map(stream_state.index.require_offset, (first_sequence, stream_state.received))
     return range(min(offsets), max(offsets) + 1) if offsets else range(0)

@@ -13,27 +13,14 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassign_on_change
 from controller.fleet.provenance import describe_manual_deletion
-from controller.fleet.state_view import (
-    StateView,
-    find_node_placement,
-    forwarded_from,
-    is_retired,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, find_node_placement, forwarded_from, is_retired, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import check_desired_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import LocatedNode, find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from federation.errors import (
-    AlreadyExists,
-    AuthorityError,
-    EtagMismatch,
-    InsufficientAutonomy,
-    NotFound,
-    WrongState,
-)
+from federation.errors import AlreadyExists, AuthorityError, EtagMismatch, InsufficientAutonomy, NotFound, WrongState
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, LIFECYCLE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
 from federation.rules.authority import AutonomyPermission
@@ -110,9 +97,7 @@ def check_not_retired(state: FederationState, subject: str, domain: str) -> None
     placement = find_node_placement(state, subject, domain)
     if placement is not None and is_retired(state, placement.domain):
         raise AlreadyExists(
-            f"{subject} was retired with its domain, and IDs cannot be reused",
-            subject=subject,
-            next_step=NEW_ID_HINT,
+            f"{subject} was retired with its domain, and IDs cannot be reused", subject=subject, next_step=NEW_ID_HINT
         )
 
 
@@ -153,9 +138,7 @@ def get_autonomy(proposal: Proposal) -> authority_pb2.Autonomy:
     return record.autonomy if record is not None else authority_pb2.Autonomy()
 
 
-def check_autonomy(
-    context: WriteContext, permissions: Sequence[AutonomyPermission], domain: str = ""
-) -> None:
+def check_autonomy(context: WriteContext, permissions: Sequence[AutonomyPermission], domain: str = "") -> None:
     """Checks that the controller may make a change that requires `permissions` while it is disconnected.
 
     `domain` defaults to the controller's own domain. If a permission is missing, raises `AuthorityError` for a write on
@@ -164,10 +147,7 @@ def check_autonomy(
     if not (context.unconfirmed or context.is_autonomy_restricted):
         return
     autonomy, identity = get_autonomy(context.proposal), context.proposal.identity
-    missing_flag = next(
-        (permission.value for permission in permissions if not getattr(autonomy, permission.value)),
-        "",
-    )
+    missing_flag = next((permission.value for permission in permissions if not getattr(autonomy, permission.value)), "")
     if not missing_flag:
         return
     domain = domain or identity.domain
@@ -250,24 +230,14 @@ def draft_node(
         AlreadyExists: If the node ID was ever used.
     """
     proposal = context.proposal
-    if (
-        subject in proposal.state.domains_of_subject
-        or proposal.winner(Key(domain, subject, EXISTENCE)) is not None
-    ):
+    if subject in proposal.state.domains_of_subject or proposal.winner(Key(domain, subject, EXISTENCE)) is not None:
         raise AlreadyExists(
-            f"{subject} already exists or existed before; IDs cannot be reused",
-            subject=subject,
-            next_step=NEW_ID_HINT,
+            f"{subject} already exists or existed before; IDs cannot be reused", subject=subject, next_step=NEW_ID_HINT
         )
     now = timestamp(proposal.wall_ms)
     with reassign_on_change(proposal, domain, subject, context.principal, context.unconfirmed):
         context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
-        context.write(
-            domain,
-            subject,
-            PLACEMENT,
-            facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now),
-        )
+        context.write(domain, subject, PLACEMENT, facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now))
         context.write(domain, subject, NODE_SPEC, spec)
         if desired_state is not None:
             context.write(domain, subject, DESIRED_STATE, desired_state)
@@ -276,8 +246,6 @@ def draft_node(
         subject,
         LIFECYCLE,
         lifecycle_pb2.LifecycleState(
-            phase=lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING,
-            last_transition_time=now,
-            reason="created",
+            phase=lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING, last_transition_time=now, reason="created"
         ),
     )

@@ -40,9 +40,7 @@ class ContentClaim(NamedTuple):
 class OwnerIndex:
     """The ownership records for one kind of content. All methods can raise `OSError`."""
 
-    def __init__(
-        self, directory: Path, kind: content_pb2.ContentKind, additions: ContentFeed
-    ) -> None:
+    def __init__(self, directory: Path, kind: content_pb2.ContentKind, additions: ContentFeed) -> None:
         self.kind = kind
         self._additions = additions
         self._directory = directory
@@ -58,9 +56,7 @@ class OwnerIndex:
         """Adds `domain` as a co-owner for each recorded claim, in the background. Later queries see the result."""
         claims = list(source_claims)
         return _THREAD.submit(
-            lambda: self._add(
-                ContentClaim(domain, claim.digest) for claim in claims if self._is_recorded(claim)
-            )
+            lambda: self._add(ContentClaim(domain, claim.digest) for claim in claims if self._is_recorded(claim))
         )
 
     async def find_owning_domains(self, digest: str) -> frozenset[str]:
@@ -73,9 +69,7 @@ class OwnerIndex:
     async def unproven(self, claimed: Iterable[ContentClaim]) -> set[ContentClaim]:
         """Returns the claims for which no ownership has been recorded."""
         claims = list(claimed)
-        return await self._query(
-            lambda: {claim for claim in claims if not self._is_recorded(claim)}
-        )
+        return await self._query(lambda: {claim for claim in claims if not self._is_recorded(claim)})
 
     async def list_claims(self, prefix: str = "??") -> list[ContentClaim]:
         """Returns the records whose digest starts with two hex digits that match the glob pattern `prefix`."""
@@ -96,9 +90,7 @@ class OwnerIndex:
         changed_directories = set[Path]()
         for claim in claims:
             if claim.is_valid and not (path := self._path(claim)).exists():
-                for parent in reversed(
-                    [ancestor for ancestor in path.parents if not ancestor.exists()]
-                ):
+                for parent in reversed([ancestor for ancestor in path.parents if not ancestor.exists()]):
                     parent.mkdir(mode=0o700, exist_ok=True)
                     changed_directories.add(parent.parent)
                 path.touch(mode=0o600)
@@ -116,13 +108,9 @@ class Ownership:
 
     def __init__(self, directory: Path, additions: ContentFeed) -> None:
         #: Blobs and their chunks, owned by the domains whose nodes reported them.
-        self.reported = OwnerIndex(
-            directory / "reported", content_pb2.CONTENT_KIND_REPORTED, additions
-        )
+        self.reported = OwnerIndex(directory / "reported", content_pb2.CONTENT_KIND_REPORTED, additions)
         #: Artifact payloads and SBOMs, owned by the domains for which they were uploaded or declared.
-        self.uploaded = OwnerIndex(
-            directory / "uploaded", content_pb2.CONTENT_KIND_UPLOADED, additions
-        )
+        self.uploaded = OwnerIndex(directory / "uploaded", content_pb2.CONTENT_KIND_UPLOADED, additions)
         self._kinds = {"reported": self.reported, "uploaded": self.uploaded}
 
     async def index(self, prefix: str) -> list[Item]:
@@ -136,9 +124,7 @@ class Ownership:
     async def copy(self, items: Sequence[Item]) -> None:
         """Stores any new ownership records among another replica's `items`."""
         for owners in self._kinds.values():
-            claims = (
-                ContentClaim(item.domain, item.digest) for item in items if item.kind == owners.kind
-            )
+            claims = (ContentClaim(item.domain, item.digest) for item in items if item.kind == owners.kind)
             if new_claims := await owners.unproven(claims):
                 await owners.add(new_claims)
 
@@ -155,6 +141,4 @@ class Ownership:
         """Restores records from a backup, skipping malformed lines."""
         rows = [line.split() for line in data.decode(errors="replace").splitlines()]
         for kind, owners in self._kinds.items():
-            await owners.add(
-                ContentClaim(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind
-            )
+            await owners.add(ContentClaim(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind)

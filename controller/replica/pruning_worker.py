@@ -27,9 +27,7 @@ NICENESS = 19
 
 #: Aspects that nodes report frequently. They have a shorter retention period than other node state.
 REPORTED_ASPECTS = frozenset(
-    aspect
-    for aspect in ASPECTS.values()
-    if aspect.options.retention == aspect_pb2.RETENTION_REPORTS
+    aspect for aspect in ASPECTS.values() if aspect.options.retention == aspect_pb2.RETENTION_REPORTS
 )
 
 
@@ -60,9 +58,7 @@ class PruningJob:
     def from_json(cls, text: bytes) -> PruningJob:
         """Parses a job that was serialized with `to_json`."""
         fields = json.loads(text)
-        cutoffs = {
-            domain: RetentionCutoff(**cutoff) for domain, cutoff in fields.pop("cutoffs").items()
-        }
+        cutoffs = {domain: RetentionCutoff(**cutoff) for domain, cutoff in fields.pop("cutoffs").items()}
         return cls(**fields, cutoffs=cutoffs)
 
 
@@ -86,17 +82,14 @@ def run_job(job: PruningJob) -> int:
             finder.scan(event_pb2.Commit.FromString(commit))
     for source_segments, commits in _prune_and_merge(directory, segments, finder.events):
         pruned_commits = [
-            (pruned_commit.offset, pruned_commit.SerializeToString())
-            for pruned_commit in prune_commits(commits, {})
+            (pruned_commit.offset, pruned_commit.SerializeToString()) for pruned_commit in prune_commits(commits, {})
         ]
         directory.write(build_pruned_segment(source_segments, pruned_commits), pruned_commits)
     return sum(map(len, finder.events.values()))
 
 
 def _prune_and_merge(
-    directory: ArchiveDirectory,
-    segments: Sequence[Segment],
-    superseded: Mapping[StreamId, set[int]],
+    directory: ArchiveDirectory, segments: Sequence[Segment], superseded: Mapping[StreamId, set[int]]
 ) -> Iterator[tuple[list[Segment], list[event_pb2.Commit]]]:
     """Prunes the segments, and yields (source segments, pruned commits) groups that each fit in one segment."""
     source_segments: list[Segment] = []

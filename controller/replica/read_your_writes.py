@@ -26,9 +26,7 @@ class WriteArrivalWaiter:
         self._state = state
         self._changes = changes
 
-    async def wait_for_write(
-        self, method: str, response: bytes, remaining_s: float | None
-    ) -> bytes:
+    async def wait_for_write(self, method: str, response: bytes, remaining_s: float | None) -> bytes:
         """Waits until a forwarded write's events are applied locally, then returns its serialized response.
 
         On timeout, the receipts in the response are marked `arrival_pending`. `remaining_s` is the time left until the
@@ -67,10 +65,7 @@ class WriteArrivalWaiter:
 
     def _are_applied(self, positions: Mapping[StreamId, int]) -> bool:
         streams = self._state.streams
-        return all(
-            stream in streams and streams[stream].applied >= sequence
-            for stream, sequence in positions.items()
-        )
+        return all(stream in streams and streams[stream].applied >= sequence for stream, sequence in positions.items())
 
 
 def _response_type(method: str) -> type[Message]:

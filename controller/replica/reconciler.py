@@ -101,9 +101,7 @@ class Reconciler(ABC, Generic[K]):
                     keys_while_pending = keys_while_pending + 1 if pending else 0
                     if len(pending) >= KEYS_PER_COMMIT:
                         break
-                is_batch_complete = (
-                    keys_while_pending > MAX_KEYS_WHILE_PENDING or not self.queue.has_due
-                )
+                is_batch_complete = keys_while_pending > MAX_KEYS_WHILE_PENDING or not self.queue.has_due
                 commit_is_due = is_batch_complete and time.monotonic() >= next_commit_s
                 if pending and (commit_is_due or len(pending) >= KEYS_PER_COMMIT):
                     await self._commit(journal, pending)

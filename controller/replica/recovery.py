@@ -24,9 +24,7 @@ class StreamRecovery:
     """
 
     def __init__(
-        self,
-        has_returned_streams: Callable[[], bool | None],
-        now_s: Callable[[], float] = lambda: time.monotonic(),
+        self, has_returned_streams: Callable[[], bool | None], now_s: Callable[[], float] = lambda: time.monotonic()
     ) -> None:
         self._has_returned_streams = has_returned_streams
         self._now_s = now_s

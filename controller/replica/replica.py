@@ -21,13 +21,7 @@ from controller.auth.authorizer import Authorizer
 from controller.config.sections import ControllerConfig
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
-from controller.eventlog.errors import (
-    HashUnknown,
-    LogCorrupt,
-    LogError,
-    LogReplaced,
-    LogUnavailable,
-)
+from controller.eventlog.errors import HashUnknown, LogCorrupt, LogError, LogReplaced, LogUnavailable
 from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log, hash_after
 from controller.eventlog.recent_commits import RecentCommits
 from controller.fleet import recovery
@@ -140,10 +134,7 @@ class Replica:
         self.release_review: ReleaseReview | None = None
         #: Enforces RBAC for API methods.
         self.authorizer = Authorizer(
-            self.state,
-            config.controller.domain,
-            config.access.admins,
-            enforced=config.access_enforced,
+            self.state, config.controller.domain, config.access.admins, enforced=config.access_enforced
         )
         #: The revoked certificates, derived from the log.
         self.revocations = Revocations(self.state, self.steady_clock.now_ms)
@@ -153,8 +144,7 @@ class Replica:
         )
         #: Node link measurements. Empty on a standby.
         self.connectivity = ConnectivityTable(
-            config.connectivity,
-            {section.domain: section for section in config.connectivity.domains},
+            config.connectivity, {section.domain: section for section in config.connectivity.domains}
         )
         #: Per-node history, derived from the log.
         self.histories = Histories(self.state)
@@ -183,9 +173,7 @@ class Replica:
         self._is_leader_stalled = False
         self.routes = Routes(self.state, config.controller.domain)
         #: Tracks how far this replica may lag behind the log.
-        self.freshness = LogFreshness(
-            self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
-        )
+        self.freshness = LogFreshness(self.continuity.read_head, self.state, self.changes, lambda: self.is_leader)
         self.writer = Writer(
             self.state,
             self.journal,
@@ -400,13 +388,9 @@ class Replica:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
         continuity = await self.continuity.open()
         self.log_nonce = self.continuity.applied_head.nonce
-        snapshot = await self.store.open(
-            self.log_nonce, self.log.hash_before, rebuild=self._replays_from_start
-        )
+        snapshot = await self.store.open(self.log_nonce, self.log.hash_before, rebuild=self._replays_from_start)
         if snapshot is not None:
-            self.continuity.applied_head = Head(
-                snapshot.next_offset, snapshot.log_hash, self.log_nonce
-            )
+            self.continuity.applied_head = Head(snapshot.next_offset, snapshot.log_hash, self.log_nonce)
             await self.nodes.restore(self.store)
         await self.complete_archive()
         await self._replay()
@@ -420,11 +404,7 @@ class Replica:
         self._replayed.set()
         _log.info(
             "opened the event log",
-            extra={
-                "commits": self.state.next_offset,
-                "incarnation": self.incarnation,
-                "continuity": continuity.name,
-            },
+            extra={"commits": self.state.next_offset, "incarnation": self.incarnation, "continuity": continuity.name},
         )
 
     async def _replay(self) -> None:
@@ -453,9 +433,7 @@ class Replica:
             if head.next_offset == end_offset and end_hash is not None:
                 head = Head(end_offset, end_hash, head.nonce)
             commit = event_pb2.Commit.FromString(data)
-            rebuild_error = self._on_applied(
-                self.state.apply(offset, commit), commit, len(data), head
-            )
+            rebuild_error = self._on_applied(self.state.apply(offset, commit), commit, len(data), head)
             if rebuild_error is not None:
                 raise rebuild_error
         await self.store.wait_for_writer()
@@ -480,9 +458,7 @@ class Replica:
         self.changes.publish(applied_commit)
         if applied_commit.authority_changed and self._replayed.is_set():
             return self._on_control_change()
-        if self._blocked_reason in PAUSE_REASONS or applied_commit.select_keys(
-            DOMAIN_MOVE, MOVE_REPLY
-        ):
+        if self._blocked_reason in PAUSE_REASONS or applied_commit.select_keys(DOMAIN_MOVE, MOVE_REPLY):
             self.refresh_signing_key()
         return None
 
@@ -497,11 +473,7 @@ class Replica:
                 "applied events became invalid; replaying the log",
                 extra={"outdated": self.state.validity.needs_rebuild},
             )
-            preload = (
-                None
-                if self.state.validity.is_final
-                else self.state.validity.invalidations_to_preload()
-            )
+            preload = None if self.state.validity.is_final else self.state.validity.invalidations_to_preload()
             return RebuildRequired(preload, affects_own_events=is_incarnation_ended)
         self.incarnation = self.state.apply_key_grants(self.incarnation)
         if self._journal is not None:
@@ -548,11 +520,7 @@ class Replica:
         blocked_reason = self.signing_blocked
         if not blocked_reason:
             self._key_activated.set()
-        if blocked_reason != self._blocked_reason and blocked_reason in (
-            "",
-            KEY_SUPERSEDED,
-            *PAUSE_REASONS,
-        ):
+        if blocked_reason != self._blocked_reason and blocked_reason in ("", KEY_SUPERSEDED, *PAUSE_REASONS):
             self._blocked_changed.set()
 
     async def _run_as_standby(self) -> LeadershipLease:
@@ -560,8 +528,7 @@ class Replica:
         follow_task = asyncio.create_task(self._follow(), name="follow")
         key_sync = spawn(restart_on_failure(self.keys.follow_leader), on_failure=None)
         campaign = asyncio.create_task(
-            self.log.campaign(get_candidate_name(self.config), self.config.log.lease_ttl_s),
-            name="campaign",
+            self.log.campaign(get_candidate_name(self.config), self.config.log.lease_ttl_s), name="campaign"
         )
         try:
             await asyncio.wait({follow_task, campaign}, return_when=asyncio.FIRST_COMPLETED)
@@ -612,15 +579,11 @@ class Replica:
             await asyncio.sleep(POLL_INTERVAL_S)
             try:
                 await self.continuity.check_fencing_token()
-                announced_incarnation = (
-                    await self.continuity.announced_incarnation() if self.is_leader else ""
-                )
+                announced_incarnation = await self.continuity.announced_incarnation() if self.is_leader else ""
             except LogError:
                 continue  # `LogFreshness` reports outages.
             if announced_incarnation > self.incarnation:
-                raise LogReplaced(
-                    f"another replica has announced incarnation {announced_incarnation}"
-                )
+                raise LogReplaced(f"another replica has announced incarnation {announced_incarnation}")
 
     async def _run_as_leader(self, lease: LeadershipLease) -> None:
         """Runs the journal and the leader tasks until the lease is lost or the journal fails."""
@@ -630,14 +593,10 @@ class Replica:
                 await self._replay()
             # Another replica may have started a new incarnation since this one opened the log.
             announced_incarnation = await self.continuity.announced_incarnation()
-            self.incarnation = self.state.get_own_incarnation(
-                max(self.incarnation, announced_incarnation)
-            )
+            self.incarnation = self.state.get_own_incarnation(max(self.incarnation, announced_incarnation))
             await self.keys.fetch()
         except LogUnavailable as error:
-            _log.warning(
-                "failed to read the event log after the election", extra={"error": str(error)}
-            )
+            _log.warning("failed to read the event log after the election", extra={"error": str(error)})
             await asyncio.sleep(RETRY_S)
             return
         self._lease = lease
@@ -650,9 +609,7 @@ class Replica:
             self.identity,
             self.signer,
             self.config.controller.replica,
-            lambda applied, commit, size_bytes: self._on_applied(
-                applied, commit, size_bytes, journal.head
-            ),
+            lambda applied, commit, size_bytes: self._on_applied(applied, commit, size_bytes, journal.head),
             self.telemetry,
             self.steady_clock.parent_ms,
         )
@@ -661,8 +618,7 @@ class Replica:
         blocked_reason = self._blocked_reason = self.signing_blocked
         self._blocked_changed.clear()
         if not blocked_reason and not (
-            await reappend_all(self.state, self.log, journal)
-            and await record_restore(self.state, journal)
+            await reappend_all(self.state, self.log, journal) and await record_restore(self.state, journal)
         ):
             await journal.close()
             return
@@ -671,10 +627,7 @@ class Replica:
         if blocked_reason in PAUSE_REASONS:
             _log.info("writes paused for a domain move", extra={"reason": blocked_reason})
         elif blocked_reason:
-            _log.error(
-                "writes blocked: the signing key is not active",
-                extra={"reason": blocked_reason},
-            )
+            _log.error("writes blocked: the signing key is not active", extra={"reason": blocked_reason})
         tasks: list[asyncio.Future[Any]] = [
             asyncio.create_task(run_with_retries(task, journal, self._key_activated))
             for task, needs_key in self._leader_tasks.items()

@@ -61,9 +61,7 @@ _RETENTION_STEPS = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0
 _DAY_MS = 86_400_000
 
 
-def get_effective_retention(
-    history: HistorySection, state: FederationState, domain: str
-) -> HistoryRetention:
+def get_effective_retention(history: HistorySection, state: FederationState, domain: str) -> HistoryRetention:
     """Returns the effective retention settings for a domain."""
     return history.resolve_retention(state.authority.get_path(domain) or (domain,))
 
@@ -137,14 +135,9 @@ class ArchivePruner:
             return
         copied_count = 0
         for segment in list(self._log.segments):
-            copied_count += not segment.level and await self._copies.add(
-                self._log.directory, segment
-            )
+            copied_count += not segment.level and await self._copies.add(self._log.directory, segment)
         if copied_count:
-            _log.info(
-                "copied archive segments",
-                extra={"files": copied_count, "to": self._copies.location},
-            )
+            _log.info("copied archive segments", extra={"files": copied_count, "to": self._copies.location})
 
     async def prune_next(self, now_ms: int) -> bool:
         """Prunes the next group of segments that have expired at the Unix time `now_ms`.
@@ -153,9 +146,7 @@ class ArchivePruner:
         """
         cutoffs = self._cutoffs(now_ms)
         cutoff_times_ms = [
-            cutoff_ms
-            for cutoff in cutoffs.values()
-            for cutoff_ms in (cutoff.reports_ms, cutoff.state_ms)
+            cutoff_ms for cutoff in cutoffs.values() for cutoff_ms in (cutoff.reports_ms, cutoff.state_ms)
         ]
         segments = self._log.trimmed_segments()
         for group in _find_candidate_groups(segments):
@@ -165,9 +156,7 @@ class ArchivePruner:
         finished_to = (await self._load_progress()).finished_to
         group = [segment for segment in segments if segment.end > finished_to][:SEGMENTS_PER_JOB]
         # These segments will not be pruned again, so wait until all of their events have expired.
-        if len(group) < SEGMENTS_PER_JOB or await self._last_commit_ms(group[-1]) >= min(
-            cutoff_times_ms, default=0
-        ):
+        if len(group) < SEGMENTS_PER_JOB or await self._last_commit_ms(group[-1]) >= min(cutoff_times_ms, default=0):
             return False
         await self._prune(group, cutoffs)
         await self._save_progress(replace(await self._load_progress(), finished_to=group[-1].end))
@@ -184,14 +173,10 @@ class ArchivePruner:
             if any(segment.level for segment in group):
                 await self._prune(group, cutoffs)
         # Reset `finished_to`, because the released domain may have a longer retention period than the others.
-        await self._save_progress(
-            PruningProgress(held=[domain for domain in held_domains if domain not in cutoffs])
-        )
+        await self._save_progress(PruningProgress(held=[domain for domain in held_domains if domain not in cutoffs]))
 
     async def _load_progress(self) -> PruningProgress:
-        return await asyncio.to_thread(
-            PruningProgress.read, self._log.directory.path, self._replica.log_nonce
-        )
+        return await asyncio.to_thread(PruningProgress.read, self._log.directory.path, self._replica.log_nonce)
 
     async def _save_progress(self, progress: PruningProgress) -> None:
         await asyncio.to_thread(progress.write, self._log.directory.path, self._replica.log_nonce)
@@ -213,13 +198,9 @@ class ArchivePruner:
                     cutoffs = self._cutoffs(now_ms, reports_factor, state_factor)
                     await self._prune(group, cutoffs)
         end_offset = segments[-1].end if segments else 0
-        self._fully_pruned = {
-            segment for segment in self._log.segments if segment.end <= end_offset
-        }
+        self._fully_pruned = {segment for segment in self._log.segments if segment.end <= end_offset}
 
-    def _cutoffs(
-        self, now_ms: int, reports_factor: float = 1, state_factor: float = 1
-    ) -> dict[str, RetentionCutoff]:
+    def _cutoffs(self, now_ms: int, reports_factor: float = 1, state_factor: float = 1) -> dict[str, RetentionCutoff]:
         """Returns the cutoffs for each domain without a hold, scaling the retention periods by the given factors."""
         if any(section.hold for section in self._unknown_domains()):
             return {}  # The unknown name may be a typo for any domain, so prune nothing.
@@ -236,28 +217,20 @@ class ArchivePruner:
     def _unknown_domains(self) -> list[DomainHistorySection]:
         """Returns the `history.domains` entries that refer to unknown domains."""
         authority = self._replica.state.authority
-        return [
-            section
-            for section in self._history.domains
-            if authority.get_path(section.domain) is None
-        ]
+        return [section for section in self._history.domains if authority.get_path(section.domain) is None]
 
     async def _last_commit_ms(self, segment: Segment) -> int:
         """Returns the Unix time of a segment's last commit, in milliseconds."""
         [(_, commit)] = await self._log.read(segment.end - 1, 1)
         return event_pb2.Commit.FromString(commit).time_ms
 
-    async def _prune(
-        self, segments: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]
-    ) -> None:
+    async def _prune(self, segments: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]) -> None:
         """Removes expired events from the segments in a worker process, then deletes the original files."""
         await self.copy_all()  # Segments may have been archived since the last copy.
         state, directory = self._replica.state, self._log.directory
         own_domain = self._replica.config.controller.domain
         progress = await self._load_progress()
-        newly_held_domains = {stream.domain for stream in state.streams}.difference(
-            cutoffs, progress.held
-        )
+        newly_held_domains = {stream.domain for stream in state.streams}.difference(cutoffs, progress.held)
         if newly_held_domains:
             await self._save_progress(replace(progress, held=[*progress.held, *newly_held_domains]))
         job = PruningJob(
@@ -270,9 +243,7 @@ class ArchivePruner:
             ],
             cutoffs,
         )
-        removed_count = int(
-            await run_module("controller.replica.pruning_worker", stdin=job.to_json())
-        )
+        removed_count = int(await run_module("controller.replica.pruning_worker", stdin=job.to_json()))
         await self._log.delete_replaced_segments(only=segments)
         _log.info(
             "pruned expired events",

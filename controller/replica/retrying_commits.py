@@ -13,12 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from controller.errors.exceptions import (
-    JournalClosed,
-    JournalError,
-    JournalOverloaded,
-    WriteOutcomeUnknown,
-)
+from controller.errors.exceptions import JournalClosed, JournalError, JournalOverloaded, WriteOutcomeUnknown
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import Log
@@ -90,16 +85,11 @@ def are_reports_paused(usage: LogStorage) -> bool:
 async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
     """Blocks node reports while the log is nearly full."""
     while (usage := storage()) is not None and are_reports_paused(usage):
-        _log.warning(
-            "node reports paused: event log nearly full",
-            extra={"used": round(usage.used_fraction, 2)},
-        )
+        _log.warning("node reports paused: event log nearly full", extra={"used": round(usage.used_fraction, 2)})
         await asyncio.sleep(NO_SPACE_RETRY_S)
 
 
-async def run_with_retries(
-    task: LeaderTask, journal: Journal, key_activated: asyncio.Event
-) -> None:
+async def run_with_retries(task: LeaderTask, journal: Journal, key_activated: asyncio.Event) -> None:
     """Runs a leader task, restarting it after log outages. The task must derive its remaining work from the log.
 
     A task that lacks the grant of its signing key restarts as soon as `key_activated` is set. Otherwise, the controller
@@ -112,18 +102,13 @@ async def run_with_retries(
             await asyncio.gather(task(journal))
             return
         except* LogUnavailable as errors:
-            _log.warning(
-                "leader task paused: event log unavailable",
-                extra={"error": str(errors.exceptions[0])},
-            )
+            _log.warning("leader task paused: event log unavailable", extra={"error": str(errors.exceptions[0])})
             await asyncio.sleep(RETRY_S)
         except* SigningKeyNotActive as errors:
             if errors.subgroup(_is_key_permanently_inactive):
                 raise
             # While the log is being repopulated, an old key's grant arrives before the current key's grant.
-            _log.error(
-                "writes blocked: the signing key is not active", extra={"reason": KEY_UNKNOWN}
-            )
+            _log.error("writes blocked: the signing key is not active", extra={"reason": KEY_UNKNOWN})
             key_activated.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(KEY_RETRY_S):
@@ -142,9 +127,7 @@ async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bo
     """
     while offsets := state.reappend_queue.next_offsets(REAPPEND_BATCH_COMMITS):
         try:
-            commits = [
-                event_pb2.Commit.FromString((await log.read(offset, 1))[0][1]) for offset in offsets
-            ]
+            commits = [event_pb2.Commit.FromString((await log.read(offset, 1))[0][1]) for offset in offsets]
             await journal.submit(partial(reappend, commits=commits))
         except (JournalError, LogError) as error:
             _log.warning("failed to re-append events", extra={"error": str(error)})

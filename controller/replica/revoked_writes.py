@@ -57,9 +57,7 @@ async def list_revoked_writes(replica: Replica) -> list[backup_pb2.Loss]:
             counts[key] += 1
             if counts[key] <= MAX_NAMED_WRITES:
                 name = f"{record.verb or action_verb(record.action)} {record.resource}"
-                names[key].append(
-                    f"{name} ({record.message})" if record.reason == FORWARDED else name
-                )
+                names[key].append(f"{name} ({record.message})" if record.reason == FORWARDED else name)
     since = timestamp(restore.start_time.seconds * 1000).ToJsonString()
     return [
         backup_pb2.Loss(
@@ -95,10 +93,7 @@ class _RecoveredWithdrawals:
 
     async def load(self) -> None:
         """Finds the withdrawals in the state."""
-        for collection, add in (
-            (COLLECTION, self._add_revocation),
-            ("bindings", self._add_binding),
-        ):
+        for collection, add in ((COLLECTION, self._add_revocation), ("bindings", self._add_binding)):
             subjects = list(self._state.iter_subjects_in_all_domains(collection))
             async for domain, subject in iter_in_slices(subjects):
                 add(domain, subject)
@@ -164,10 +159,7 @@ async def _read_user_writes(
                 record = event.audit
                 if (
                     hlc_to_ms(event.stamp) >= start_ms  # A parent also returns earlier entries.
-                    and (
-                        record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
-                        or record.reason == FORWARDED
-                    )
+                    and (record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED or record.reason == FORWARDED)
                     and record.principal.startswith(("user:", "oidc:"))
                 ):
                     yield stream.domain, commit_ms, record

@@ -72,9 +72,7 @@ def _write_step(proposal: Proposal, replacement: RootReplacement) -> None:
         raise WrongState("they were created for a different backup")
     principal = f"controller:{key.controller}"
     if replacement.ca_certificate:
-        proposal.write(
-            *trust_key(key.domain), _build_ca_record(proposal, replacement), principal=principal
-        )
+        proposal.write(*trust_key(key.domain), _build_ca_record(proposal, replacement), principal=principal)
     entry = audit_pb2.AuditRecord(
         principal=principal,
         action="root.replaced",
@@ -89,9 +87,7 @@ def _write_step(proposal: Proposal, replacement: RootReplacement) -> None:
 def _build_ca_record(proposal: Proposal, replacement: RootReplacement) -> CertificateAuthority:
     """Builds a record that looks like the finished rotation of a compromised CA."""
     key = replacement.genesis.key
-    trust = read_domain_trust(proposal, key.domain) or DomainTrust.parse(
-        CertificateAuthority(domain=key.domain)
-    )
+    trust = read_domain_trust(proposal, key.domain) or DomainTrust.parse(CertificateAuthority(domain=key.domain))
     ca, backup_ms = parse_der(replacement.ca_certificate), replacement.backup_time.ToMilliseconds()
     record = replace_cas(trust, ca, f"replaced-{key.key_id}", proposal.wall_ms)
     record.rotation.compromise_time.FromMilliseconds(backup_ms)

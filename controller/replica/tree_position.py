@@ -67,16 +67,9 @@ def position_problems(config: ControllerConfig) -> Iterator[str]:
 
 
 def _iter_parent_problems(config: ControllerConfig, position: TreePosition) -> Iterator[str]:
-    configured_parent, recorded_parent = (
-        config.parent.controller if config.parent else "",
-        position.parent_controller,
-    )
+    configured_parent, recorded_parent = (config.parent.controller if config.parent else "", position.parent_controller)
     if configured_parent != recorded_parent and (configured_parent or config.trust.genesis):
-        remedy = (
-            f"Set [parent] back to {recorded_parent} and its addresses"
-            if recorded_parent
-            else "Remove [parent]"
-        )
+        remedy = f"Set [parent] back to {recorded_parent} and its addresses" if recorded_parent else "Remove [parent]"
         yield (
             f"the configured parent of {position.domain} is {configured_parent or 'none'}, but the event log "
             f"records {recorded_parent or 'none'}. {remedy}, and keep the previous certificates. {MOVE_ADVICE}"

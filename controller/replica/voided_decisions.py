@@ -76,14 +76,7 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
     state, seen = replica.state, set[_Event]()
     for reporter, report in _iter_reports(state, replica.identity.domain):
         events = [
-            _Event(
-                report.domain,
-                event.subject,
-                event.aspect,
-                event.principal,
-                event.stamp,
-                event.summary,
-            )
+            _Event(report.domain, event.subject, event.aspect, event.principal, event.stamp, event.summary)
             for event in report.events
             if event.controller == state.controller
         ]
@@ -148,8 +141,7 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
         description += f" ({event.summary[: dropped_events.MAX_NAME_LENGTH]!r})"
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(state.controller)
     if any(
-        write.origin.controller == state.controller
-        and write.origin.incarnation > revoked_incarnation
+        write.origin.controller == state.controller and write.origin.incarnation > revoked_incarnation
         for write in state.siblings(Key(domain, subject, aspect))
     ):
         return None

@@ -24,12 +24,7 @@ from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
 from controller.replica.read_your_writes import WriteArrivalWaiter
-from federation.errors import (
-    DomainOutOfScope,
-    InvalidField,
-    InvalidWrite,
-    RequestIdReused,
-)
+from federation.errors import DomainOutOfScope, InvalidField, InvalidWrite, RequestIdReused
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, StreamId
 from federation.events.merge import compute_conflict_id
@@ -105,9 +100,7 @@ class WriteContext(NamedTuple):
 
         Raises `ManualChangeProtected` if the client is `apply` and the event would overwrite a manual change.
         """
-        provenance = self.author and derive_provenance(
-            self.proposal, Key(domain, subject, aspect), body, self.author
-        )
+        provenance = self.author and derive_provenance(self.proposal, Key(domain, subject, aspect), body, self.author)
         return self.proposal.write(
             domain,
             subject,
@@ -209,8 +202,7 @@ class Writer:
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
             commit_result = await journal.submit(
-                lambda proposal: self._decide_traced(span.context, call, journal, proposal),
-                span.context,
+                lambda proposal: self._decide_traced(span.context, call, journal, proposal), span.context
             )
         decision = commit_result.value
         if decision.forward_to:
@@ -226,9 +218,7 @@ class Writer:
         await self._wait_durable(call, decision.positions)
         return LocalWriteResult(self._build_receipt(call, journal, decision, offset, levels))
 
-    def _decide_traced(
-        self, traceparent: str, call: WriteCall, journal: Journal, proposal: Proposal
-    ) -> _Decision:
+    def _decide_traced(self, traceparent: str, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decision:
         """Runs `_decide` within the write's trace, because the journal task has no trace context."""
         if not traceparent:
             return self._decide(call, journal, proposal)
@@ -247,9 +237,7 @@ class Writer:
         remaining_s = call.caller.remaining_s
         if remaining_s is not None:
             remaining_s = max(0.0, remaining_s - (time.monotonic() - started_s))
-        with self._telemetry.span(
-            "write.arrival", attributes={"souverix.master_of_record": master_of_record}
-        ):
+        with self._telemetry.span("write.arrival", attributes={"souverix.master_of_record": master_of_record}):
             return await self._arrivals.wait_for_write(call.method, response, remaining_s)
 
     async def _forward(self, call: WriteCall, master_of_record: str) -> bytes:
@@ -258,9 +246,7 @@ class Writer:
         self._forwarded_requests.record_attempt(request_key, master_of_record)
         try:
             with self._telemetry.span(
-                "write.forward",
-                kind="CLIENT",
-                attributes={"souverix.master_of_record": master_of_record},
+                "write.forward", kind="CLIENT", attributes={"souverix.master_of_record": master_of_record}
             ):
                 return await self._forwarder.forward(
                     master_of_record, call.method, call.request.SerializeToString(), call.caller
@@ -305,9 +291,7 @@ class Writer:
             decision = self._route(call, journal)
             if decision.route is WriteRoute.FORWARD:
                 if not call.validate_only:
-                    record = call.caller.audit_record(
-                        call.method, call.request, resource=call.resource
-                    )
+                    record = call.caller.audit_record(call.method, call.request, resource=call.resource)
                     audit_forwarding(proposal, record, call.domain, decision.master_of_record)
                 return _Decision(forward_to=decision.master_of_record)
             unconfirmed = decision.route is WriteRoute.LOCAL_UNCONFIRMED
@@ -332,9 +316,7 @@ class Writer:
         call.decide(context)
         drafts = proposal.drafts_since(savepoint)
         closed_conflicts = tuple(
-            _build_closed_conflict(stream.domain, write)
-            for stream, write in drafts
-            if write.resolves
+            _build_closed_conflict(stream.domain, write) for stream, write in drafts if write.resolves
         )
         # Only the last sequence number of each stream is needed: it covers those before it.
         positions = tuple({stream: write.sequence for stream, write in drafts}.items())
@@ -360,20 +342,14 @@ class Writer:
         record = authority_table.records.get(call.domain)
         controller = journal.identity.controller
         master_of_record = record.master_of_record if record is not None else ""
-        link_up = master_of_record not in (
-            "",
-            controller,
-            *call.unreachable_masters,
-        ) and self._forwarder.link_up(master_of_record)
-        return authority_table.decide_write(
-            controller, self._own_domain, call.domain, link_up=link_up
+        link_up = master_of_record not in ("", controller, *call.unreachable_masters) and self._forwarder.link_up(
+            master_of_record
         )
+        return authority_table.decide_write(controller, self._own_domain, call.domain, link_up=link_up)
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `ServiceError` if an earlier attempt was forwarded and may have been executed remotely."""
-        master_of_record = self._forwarded_requests.forwarded_to(
-            (call.caller.principal, call.request_id)
-        )
+        master_of_record = self._forwarded_requests.forwarded_to((call.caller.principal, call.request_id))
         if master_of_record is not None:
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,
@@ -381,11 +357,7 @@ class Writer:
                 f"request_id {call.request_id!r} was forwarded to {master_of_record} before the link went down, "
                 "and may have been executed there; retry when the link is up, or use a new "
                 "request_id for a new write",
-                {
-                    "domain": call.domain,
-                    "master_of_record": master_of_record,
-                    "request_id": call.request_id,
-                },
+                {"domain": call.domain, "master_of_record": master_of_record, "request_id": call.request_id},
                 retry_after_ms=1000,
             )
 
@@ -399,9 +371,7 @@ class Writer:
             return _Decision(repeated=True), None
         positions = self._state.get_positions(outcome.stream, outcome.offset)
         first_event = format_event_name(outcome.stream, outcome.sequence)
-        return _Decision(
-            repeated=True, positions=positions, first_event=first_event
-        ), outcome.offset
+        return _Decision(repeated=True, positions=positions, first_event=first_event), outcome.offset
 
     async def _wait_durable(self, call: WriteCall, positions: Sequence[EventPosition]) -> None:
         """Waits until the write has replicated to the domain `call.durable_at`, or the timeout expires."""
@@ -409,25 +379,14 @@ class Writer:
             return
         remaining_s = call.caller.remaining_s
         # Reserve 10% of the remaining time for delivering the receipt.
-        timeout_s = (
-            DEFAULT_DURABILITY_WAIT_S if remaining_s is None else max(0.0, remaining_s * 0.9)
-        )
-        with self._telemetry.span(
-            "write.durability", attributes={"souverix.durable_at": call.durable_at}
-        ):
+        timeout_s = DEFAULT_DURABILITY_WAIT_S if remaining_s is None else max(0.0, remaining_s * 0.9)
+        with self._telemetry.span("write.durability", attributes={"souverix.durable_at": call.durable_at}):
             await self._durability.wait(call.durable_at, positions, timeout_s)
 
     def _build_receipt(
-        self,
-        call: WriteCall,
-        journal: Journal,
-        decision: _Decision,
-        offset: int | None,
-        levels: Sequence[str],
+        self, call: WriteCall, journal: Journal, decision: _Decision, offset: int | None, levels: Sequence[str]
     ) -> receipt_pb2.WriteReceipt:
-        receipt = receipt_pb2.WriteReceipt(
-            unconfirmed=decision.unconfirmed, closed_conflicts=decision.closed_conflicts
-        )
+        receipt = receipt_pb2.WriteReceipt(unconfirmed=decision.unconfirmed, closed_conflicts=decision.closed_conflicts)
         if call.validate_only and not decision.repeated:
             return receipt
         receipt.domain = call.domain
@@ -438,9 +397,7 @@ class Writer:
             receipt.event = decision.first_event
             fill_positions(receipt, decision.positions)
             receipt.durable_at.append(self._own_domain)
-            receipt.durable_at.extend(
-                self._durability.durable_domains(decision.positions, levels[1:])
-            )
+            receipt.durable_at.extend(self._durability.durable_domains(decision.positions, levels[1:]))
         if offset is not None and receipt.controller == journal.identity.controller:
             receipt.commit_offset = offset
         return receipt
@@ -494,9 +451,7 @@ def require_same_request(earlier_digest: bytes, request_id: str, digest: bytes) 
         )
 
 
-def audit_override(
-    context: WriteContext, caller: Caller, domains: Iterable[str], resource: str, reason: str
-) -> None:
+def audit_override(context: WriteContext, caller: Caller, domains: Iterable[str], resource: str, reason: str) -> None:
     """Writes an audit entry in each of `domains` recording why the caller overrode a constraint or freeze."""
     record = caller._replace(justification=reason).audit_record(
         "constraints.overridden", resource=resource, message=reason, request_id=context.request_id

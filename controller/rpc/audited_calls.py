@@ -25,9 +25,7 @@ MAX_DEDUP_ENTRIES = 4096
 _log = logging.getLogger(__name__)
 
 
-async def audit_call(
-    replica: Replica, caller: Caller, request: Message, *, domain: str = "", **fields: Any
-) -> None:
+async def audit_call(replica: Replica, caller: Caller, request: Message, *, domain: str = "", **fields: Any) -> None:
     """Commits an audit entry for an RPC to `domain`, which defaults to the controller's domain.
 
     `fields` sets additional `AuditRecord` fields. Raises `LogError`, or `JournalError`, for example on a standby.
@@ -67,9 +65,7 @@ class ReadAudit:
         self._replica = replica
         self._suppress_until_s: dict[tuple[str, ...], float] = {}
 
-    async def record(
-        self, caller: Caller, request: Message, verb: str, domain: str, resource: str
-    ) -> None:
+    async def record(self, caller: Caller, request: Message, verb: str, domain: str, resource: str) -> None:
         """Audits a read, unless the same read was audited recently.
 
         Args:

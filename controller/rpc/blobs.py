@@ -58,22 +58,16 @@ class BlobDownloads(ServicePart):
             except ChunkMissing as error:
                 raise self._not_found_error(request.digest, domain) from error
             if not has_sent:
-                await self._reads.record(
-                    caller, request, "download", domain, f"blobs/{request.digest}"
-                )
+                await self._reads.record(caller, request, "download", domain, f"blobs/{request.digest}")
             chunk = data[max(0, request.offset - position) :]
             if chunk or not has_sent:
                 has_sent = True
                 yield node_pb2.DownloadBlobResponse(
-                    offset=position + len(data) - len(chunk),
-                    data=chunk,
-                    size_bytes=size or len(data),
+                    offset=position + len(data) - len(chunk), data=chunk, size_bytes=size or len(data)
                 )
             position += len(data)
 
-    async def _find(
-        self, digest: str, can_read: DomainVisibility
-    ) -> tuple[str, observation_pb2.BlobRef | None, bool]:
+    async def _find(self, digest: str, can_read: DomainVisibility) -> tuple[str, observation_pb2.BlobRef | None, bool]:
         """Looks up a blob and returns (referencing domain, reference, whether the caller can download it).
 
         The reference comes from a node inventory. A blob that no inventory references can only be a single chunk.
@@ -89,11 +83,7 @@ class BlobDownloads(ServicePart):
         reporters = await self._blobs.owners.reported.find_owning_domains(digest)
         uploaders = await self._blobs.owners.uploaded.find_owning_domains(digest)
         # Content that no domain has reported belongs to the controller's own domain.
-        return (
-            referring_domain,
-            None,
-            any(map(can_read, (reporters or {self._own_domain}) | uploaders)),
-        )
+        return (referring_domain, None, any(map(can_read, (reporters or {self._own_domain}) | uploaders)))
 
     def _not_found_error(self, digest: str, domain: str) -> NotFound | ContentNotCopied:
         """Builds the error for an unavailable blob. `domain` is a visible domain that references it, if any."""
@@ -117,8 +107,7 @@ def check_digest(digest: str, field: str) -> None:
     """Raises `InvalidField` for `field` unless `digest` is a well-formed SHA-256 digest."""
     if not DIGEST_PATTERN.fullmatch(digest):
         raise InvalidField(
-            field,
-            f"{digest[:80]!r} is not a valid digest; expected sha256: followed by 64 hexadecimal digits",
+            field, f"{digest[:80]!r} is not a valid digest; expected sha256: followed by 64 hexadecimal digits"
         )
 
 

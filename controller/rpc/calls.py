@@ -84,8 +84,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
             raise ServiceError(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_ACCEPTED",
-                "the token was sent without TLS and may be compromised; obtain a new token and send "
-                "it only over TLS",
+                "the token was sent without TLS and may be compromised; obtain a new token and send it only over TLS",
             )
         principal = _parse_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
     reason, client = metadata.get(REASON_METADATA), metadata.get(CLIENT_METADATA)
@@ -119,9 +118,7 @@ def get_checked_caller(replica: Replica, context: grpc.aio.ServicerContext[Any, 
 
 def _parse_principal(header_value: str | bytes) -> str:
     """Validates the principal that a caller claims on a plaintext connection. Raises `ServiceError`."""
-    text = (
-        header_value.decode(errors="replace") if isinstance(header_value, bytes) else header_value
-    )
+    text = header_value.decode(errors="replace") if isinstance(header_value, bytes) else header_value
     if not is_principal(text):
         raise ServiceError(
             grpc.StatusCode.UNAUTHENTICATED,
@@ -154,9 +151,7 @@ def _audits_every_rejection(method: str) -> bool:
 
     Reads and sessions are audited only if authentication or authorization fails.
     """
-    return not (
-        method in READ_METHODS or method.startswith(OPEN_SERVICES) or method.endswith("/Connect")
-    )
+    return not (method in READ_METHODS or method.startswith(OPEN_SERVICES) or method.endswith("/Connect"))
 
 
 _DENIAL_CODES = (code_pb2.PERMISSION_DENIED, code_pb2.FAILED_PRECONDITION, code_pb2.UNAUTHENTICATED)
@@ -221,10 +216,7 @@ _RESOURCE_NAME_TEMPLATES = {
     "node_id": "nodes/{id}",
     "domain_id": "domains/{id}",
     "policy_id": "domains/{domain}/policies/{id}",
-} | {
-    f"{kind}_id": f"domains/{{domain}}/{kind}s/{{id}}"
-    for kind in ("artifact", "binding", "relationship", "rollout")
-}
+} | {f"{kind}_id": f"domains/{{domain}}/{kind}s/{{id}}" for kind in ("artifact", "binding", "relationship", "rollout")}
 
 
 def _get_target_resource(request: Any, own_domain: str) -> str:
@@ -233,9 +225,7 @@ def _get_target_resource(request: Any, own_domain: str) -> str:
         return ""
     for field, template in _RESOURCE_NAME_TEMPLATES.items():
         if resource_id := getattr(request, field, ""):
-            return template.format(
-                domain=getattr(request, "domain", "") or own_domain, id=resource_id
-            )
+            return template.format(domain=getattr(request, "domain", "") or own_domain, id=resource_id)
     if request.DESCRIPTOR.name.startswith("Update"):
         request = updated_resource(request)
     names = (getattr(request, field, "") for field in ("name", "node"))
@@ -244,10 +234,7 @@ def _get_target_resource(request: Any, own_domain: str) -> str:
 
 def rpc_type_name(request_streaming: bool, response_streaming: bool) -> str:
     """Returns gRPC's name for an RPC type, such as "unary_stream"."""
-    return "_".join(
-        "stream" if is_streaming else "unary"
-        for is_streaming in (request_streaming, response_streaming)
-    )
+    return "_".join("stream" if is_streaming else "unary" for is_streaming in (request_streaming, response_streaming))
 
 
 def _is_preview(caller: Caller, error: RequestRejection, request: Any) -> bool:
@@ -259,8 +246,7 @@ def _is_preview(caller: Caller, error: RequestRejection, request: Any) -> bool:
         caller.client == "console"
         and getattr(request, "validate_only", False)
         and not isinstance(error, (ClientRejected, AccessDenied))
-        and error_to_status(error).code
-        not in (code_pb2.PERMISSION_DENIED, code_pb2.UNAUTHENTICATED)
+        and error_to_status(error).code not in (code_pb2.PERMISSION_DENIED, code_pb2.UNAUTHENTICATED)
     )
 
 
@@ -272,9 +258,7 @@ class RejectionAudit:
         self._rate_limiter = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, time.monotonic())
         self._suppressed_count = 0
 
-    async def record(
-        self, method: str, caller: Caller, error: RequestRejection, request: Any = None
-    ) -> None:
+    async def record(self, method: str, caller: Caller, error: RequestRejection, request: Any = None) -> None:
         """Audits a rejected request on a best-effort basis. Never raises.
 
         Args:
@@ -292,10 +276,7 @@ class RejectionAudit:
         is_denied = status.code in _DENIAL_CODES
         metadata: Mapping[str, str] = getattr(error, "metadata", {})
         own_domain = self.replica.config.controller.domain
-        subject, requested_resource = (
-            metadata.get("subject", ""),
-            _get_target_resource(request, own_domain),
-        )
+        subject, requested_resource = (metadata.get("subject", ""), _get_target_resource(request, own_domain))
         resource = requested_resource if requested_resource.endswith(subject) else subject
         record = caller.audit_record(
             method,
@@ -305,25 +286,18 @@ class RejectionAudit:
             message=redact_tokens(str(error)[:MAX_TEXT_LENGTH]),
             suppressed_count=self._suppressed_count,
         )
-        record.outcome = (
-            audit_pb2.AUDIT_OUTCOME_DENIED if is_denied else audit_pb2.AUDIT_OUTCOME_REJECTED
-        )
+        record.outcome = audit_pb2.AUDIT_OUTCOME_DENIED if is_denied else audit_pb2.AUDIT_OUTCOME_REJECTED
         self._suppressed_count = 0
         hidden_domain = error.hidden_domain if isinstance(error, AccessDenied) else ""
         domain = hidden_domain or metadata.get("domain") or own_domain
         try:
-            await self.replica.journal().submit(
-                lambda proposal: write_audit(proposal, record, domain=domain)
-            )
+            await self.replica.journal().submit(lambda proposal: write_audit(proposal, record, domain=domain))
         except (JournalError, LogError, FederationError):
             self._suppressed_count += record.suppressed_count + 1
 
 
 async def _stream_responses(
-    handler: Any,
-    request: Any,
-    context: grpc.aio.ServicerContext[Any, Any],
-    permission: PermissionCheck,
+    handler: Any, request: Any, context: grpc.aio.ServicerContext[Any, Any], permission: PermissionCheck
 ) -> None:
     """Runs a server-streaming handler, rechecking the caller's permission before every response."""
     permission.enforce()
@@ -343,11 +317,7 @@ class PermissionCheck:
     """Authorizes one RPC throughout its lifetime. `authorizer` is None if RBAC is disabled."""
 
     def __init__(
-        self,
-        authorizer: Authorizer | None,
-        method: str,
-        request: Any,
-        context: grpc.aio.ServicerContext[Any, Any],
+        self, authorizer: Authorizer | None, method: str, request: Any, context: grpc.aio.ServicerContext[Any, Any]
     ) -> None:
         self._authorizer = authorizer if authorizer is not None and authorizer.enforced else None
         self._method = method
@@ -364,9 +334,9 @@ class PermissionCheck:
 
     def can_read(self, domain: str) -> bool:
         """Returns whether the caller may read a domain's data."""
-        return self._authorizer is None or self._authorizer.build_visibility_predicate(
-            get_caller(self._context)
-        )(domain)
+        return self._authorizer is None or self._authorizer.build_visibility_predicate(get_caller(self._context))(
+            domain
+        )
 
 
 class CallInterceptor(grpc.aio.ServerInterceptor):
@@ -430,9 +400,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                     permission = PermissionCheck(self._authorizer, method, request, context)
                     permission.enforce()
                     if self._reads is not None:
-                        await self._reads.check_freshness(
-                            method, request, context, permission.can_read
-                        )
+                        await self._reads.check_freshness(method, request, context, permission.can_read)
                     if not isinstance(request, AsyncIterator):
                         with report_index_lag(context):
                             return await handler(request, context)
@@ -456,9 +424,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                             await _stream_responses(handler, request, context, permission)
                             return
                         async with self._reads.while_fresh(method):
-                            await self._reads.check_freshness(
-                                method, request, context, permission.can_read
-                            )
+                            await self._reads.check_freshness(method, request, context, permission.can_read)
                             await _stream_responses(handler, request, context, permission)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._abort_with_error(method, request, context, error)
@@ -484,11 +450,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         return self._authenticator.track(identity)
 
     async def _abort_with_error(
-        self,
-        method: str,
-        request: Any,
-        context: grpc.aio.ServicerContext[Any, Any],
-        error: Exception,
+        self, method: str, request: Any, context: grpc.aio.ServicerContext[Any, Any], error: Exception
     ) -> None:
         if isinstance(error, (grpc.aio.AbortError, grpc.aio.InternalError)):
             raise error  # The RPC was already aborted, or the client disconnected.
@@ -496,9 +458,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             error = _build_malformed_request_error()
         if isinstance(error, NotImplementedError):
             error = ServiceError(
-                grpc.StatusCode.UNIMPLEMENTED,
-                "METHOD_UNKNOWN",
-                f"{method} is not served by this controller",
+                grpc.StatusCode.UNIMPLEMENTED, "METHOD_UNKNOWN", f"{method} is not served by this controller"
             )
         if isinstance(error, JournalClosed):
             error.leader_address = await self._audit.replica.leader_hint.address()

@@ -98,9 +98,7 @@ class ReadFreshnessChecker:
         self._replica = replica
         self._freshness = replica.freshness
 
-    async def check_freshness(
-        self, method: str, request: Any, context: Any, can_read: DomainVisibility
-    ) -> None:
+    async def check_freshness(self, method: str, request: Any, context: Any, can_read: DomainVisibility) -> None:
         """Sends staleness metadata if the response may be stale. `can_read` filters the domains that it reveals.
 
         Raises `ServiceError` if the caller requires an up-to-date read that this replica cannot provide.
@@ -116,9 +114,7 @@ class ReadFreshnessChecker:
             as_of_ms, cause, domains = staleness
             metadata = [(AS_OF_METADATA, _format_time(as_of_ms)), (CAUSE_METADATA, cause.value)]
             known_domains = self._replica.state.authority.records
-            if visible_domains := [
-                domain for domain in domains if domain in known_domains and can_read(domain)
-            ]:
+            if visible_domains := [domain for domain in domains if domain in known_domains and can_read(domain)]:
                 metadata.append((DOMAINS_METADATA, _abbreviate(visible_domains)))
             await context.send_initial_metadata(tuple(metadata))
 
@@ -164,26 +160,18 @@ class ReadFreshnessChecker:
             cause = StalenessCause.STALL
         return min(unreachable.values()), cause, sorted(unreachable)
 
-    def _narrow_to_own_site(
-        self, request: Any, domains: set[str], can_read: DomainVisibility
-    ) -> set[str]:
+    def _narrow_to_own_site(self, request: Any, domains: set[str], can_read: DomainVisibility) -> set[str]:
         """Replaces a rollout's domain with this controller's air-gapped site, if the read returns the site's run."""
         if not isinstance(request, _SITE_RUN_READS):
             return domains
         tree, own_domain = self._replica.state.authority, self._replica.config.controller.domain
         sites = {domain: find_site(tree, domain, own_domain) for domain in domains}
         return {
-            site if site and any(map(can_read, tree.list_subtree(site))) else domain
-            for domain, site in sites.items()
+            site if site and any(map(can_read, tree.list_subtree(site))) else domain for domain, site in sites.items()
         }
 
     async def _require_current(
-        self,
-        method: str,
-        request: Any,
-        scope: ScopeRule,
-        can_read: DomainVisibility,
-        consistency: str,
+        self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility, consistency: str
     ) -> None:
         """Waits until this replica is up to date. Raises `ServiceError` if the requested data may be stale."""
         if consistency != CURRENT:
@@ -213,9 +201,7 @@ class ReadFreshnessChecker:
                     {"next_step": "retry shortly, or allow stale reads"},
                 )
 
-    def _find_input_domains(
-        self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
-    ) -> set[str]:
+    def _find_input_domains(self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility) -> set[str]:
         """Returns the domains that a response can describe, including those that the request only implies."""
         state, own_domain = self._replica.state, self._replica.config.controller.domain
         inputs = READ_INPUTS[method]
@@ -235,17 +221,13 @@ class ReadFreshnessChecker:
             domains |= set(filter(can_read, set().union(*subtrees)))
         return domains
 
-    def _check_domains(
-        self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
-    ) -> None:
+    def _check_domains(self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility) -> None:
         """Rejects the read if data from a requested domain, or policies inherited from an ancestor, may be stale."""
         state, freshness = self._replica.state, get_current_freshness(self._replica)
         requested = self._find_input_domains(method, request, scope, can_read)
         require_current_domains(freshness, requested)
         ancestors = sorted(
-            freshness.unreachable_domains(
-                sorted(find_governing_ancestors(method, request, requested, state))
-            )
+            freshness.unreachable_domains(sorted(find_governing_ancestors(method, request, requested, state)))
         )
         if ancestors:
             raise _build_stale_read_error(
@@ -276,8 +258,7 @@ def require_current_domains(freshness: Freshness, domains: Iterable[str]) -> Non
             raise _build_stale_read_error(
                 "NOT_CURRENT",
                 [domain],
-                f"{domain} {stall}, so its data may be stale; see `souverixctl get attention`, "
-                "or allow stale reads",
+                f"{domain} {stall}, so its data may be stale; see `souverixctl get attention`, or allow stale reads",
             )
     if unreachable:
         raise _build_stale_read_error(
@@ -309,9 +290,7 @@ def _explain_staleness(freshness: Freshness, domains: list[str]) -> str:
 
 def _abbreviate(domains: list[str]) -> str:
     omitted_count = len(domains) - MAX_LISTED_DOMAINS
-    return ", ".join(domains[:MAX_LISTED_DOMAINS]) + (
-        f" and {omitted_count} more" if omitted_count > 0 else ""
-    )
+    return ", ".join(domains[:MAX_LISTED_DOMAINS]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
 
 
 def _has_as_of_time(method: str) -> bool:
@@ -333,11 +312,7 @@ def _is_read(request: Any) -> bool:
 
 
 def requested_domains(
-    scope: ScopeRule,
-    request: Any,
-    state: FederationState,
-    own_domain: str,
-    can_read: DomainVisibility,
+    scope: ScopeRule, request: Any, state: FederationState, own_domain: str, can_read: DomainVisibility
 ) -> set[str]:
     """Returns the domains that a read covers, which may be none.
 
@@ -356,21 +331,15 @@ def requested_domains(
             }
         domains = set(filter(can_read, state.authority.records))
     if getattr(request, "include_subtree", False):
-        domains = {
-            descendant for domain in domains for descendant in state.authority.list_subtree(domain)
-        }
+        domains = {descendant for domain in domains for descendant in state.authority.list_subtree(domain)}
     return domains
 
 
-def find_governing_ancestors(
-    method: str, request: Any, requested: set[str], state: FederationState
-) -> set[str]:
+def find_governing_ancestors(method: str, request: Any, requested: set[str], state: FederationState) -> set[str]:
     """Returns the ancestors of the `requested` domains whose policies affect the response."""
     if not _depends_on_policies(method, request):
         return set()
-    return {
-        ancestor for domain in requested for ancestor in state.authority.get_path(domain) or ()
-    } - requested
+    return {ancestor for domain in requested for ancestor in state.authority.get_path(domain) or ()} - requested
 
 
 def _uses_node_index(method: str, request: Any) -> bool:

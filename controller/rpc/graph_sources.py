@@ -27,9 +27,7 @@ class DomainSource:
     """Provided by the domains feature."""
 
     #: Returns a reader that shows the given domains as ListDomains would.
-    create_reader: Callable[
-        [domain_pb2.ListDomainsRequest, Sequence[str], Caller], Awaitable[ReadsDomains]
-    ]
+    create_reader: Callable[[domain_pb2.ListDomainsRequest, Sequence[str], Caller], Awaitable[ReadsDomains]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,9 +44,7 @@ class GenericRegistration:
         for server in self._servers:
             server.add_generic_rpc_handlers(handlers)
 
-    def add_registered_method_handlers(
-        self, service_name: str, handlers: Mapping[str, Any]
-    ) -> None:
+    def add_registered_method_handlers(self, service_name: str, handlers: Mapping[str, Any]) -> None:
         """Records the service name, and registers the handlers only for `DEDICATED_QUEUE_SERVICES`.
 
         Generated code also adds the same handlers as generic handlers.
@@ -57,9 +55,7 @@ class GenericRegistration:
                 server.add_registered_method_handlers(service_name, handlers)
 
 
-def new_server(
-    interceptor: CallInterceptor, options: Sequence[tuple[str, int]] = ()
-) -> grpc.aio.Server:
+def new_server(interceptor: CallInterceptor, options: Sequence[tuple[str, int]] = ()) -> grpc.aio.Server:
     """Creates a server without ports or services. `options` are additional gRPC channel options."""
     return grpc.aio.server(
         interceptors=[interceptor],
@@ -75,10 +71,7 @@ def new_server(
 
 
 async def listen(
-    server: grpc.aio.Server,
-    setting: str,
-    address: str,
-    credentials: grpc.ServerCredentials | None = None,
+    server: grpc.aio.Server, setting: str, address: str, credentials: grpc.ServerCredentials | None = None
 ) -> int:
     """Binds `address`, starts the server, and returns the port.
 

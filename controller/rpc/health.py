@@ -62,16 +62,11 @@ class HealthStatus:
         """Keeps the reported status up to date until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if (
-                self._reported_stale is not None
-                and self._reported_stale != self._freshness.is_stale
-            ):
+            if self._reported_stale is not None and self._reported_stale != self._freshness.is_stale:
                 await self._publish()
 
     async def _publish(self) -> None:
         self._reported_stale = self._freshness.is_stale
         status = health_pb2.HealthCheckResponse
         for name in ("", *self.names):
-            await self._servicer.set(
-                name, status.NOT_SERVING if self._reported_stale else status.SERVING
-            )
+            await self._servicer.set(name, status.NOT_SERVING if self._reported_stale else status.SERVING)

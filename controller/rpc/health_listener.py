@@ -93,11 +93,7 @@ class HealthListener:
 
     def _check_path(self, path: str) -> HTTPStatus:
         is_ready = self.is_serving and not self._replica.freshness.is_stale
-        checks = {
-            LIVE_PATH: True,
-            READY_PATH: is_ready,
-            LEADER_PATH: is_ready and self._replica.is_leader,
-        }
+        checks = {LIVE_PATH: True, READY_PATH: is_ready, LEADER_PATH: is_ready and self._replica.is_leader}
         if path not in checks:
             return HTTPStatus.NOT_FOUND
         return HTTPStatus.OK if checks[path] else HTTPStatus.SERVICE_UNAVAILABLE

@@ -36,13 +36,7 @@ from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.limit_acks import limit_ack_key
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.lineage import (
-    EventRef,
-    causal_predecessors,
-    head_refs,
-    merge_writes,
-    predecessors_in_domain,
-)
+from controller.readmodel.lineage import EventRef, causal_predecessors, head_refs, merge_writes, predecessors_in_domain
 from controller.readmodel.node_summary import summarize_node
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
@@ -146,26 +140,17 @@ class HistoryReader:
             return None
         return event
 
-    async def read_event_by_position(
-        self, stream: StreamId, sequence: int
-    ) -> HistoricalEvent | None:
+    async def read_event_by_position(self, stream: StreamId, sequence: int) -> HistoricalEvent | None:
         """Reads an event by stream position, without checking its key. Otherwise the same as `read_event`."""
         stream_state = self._state.streams.get(stream)
-        if (
-            stream_state is not None
-            and (offset := stream_state.index.find_offset(sequence)) is not None
-        ):
+        if stream_state is not None and (offset := stream_state.index.find_offset(sequence)) is not None:
             encoded_event = self._prefetched_events.get((stream, sequence)) or await self._read(
                 offset, stream, sequence
             )
-            if encoded_event and (
-                write := self._state.decoder.decode(stream, sequence, encoded_event)
-            ):
+            if encoded_event and (write := self._state.decoder.decode(stream, sequence, encoded_event)):
                 ref = EventRef(Key(stream.domain, write.subject, write.aspect), write.dot)
                 time_ms = stream_state.index.commit_time_ms(sequence) or 0
-                return HistoricalEvent(
-                    ref, write, event_pb2.Event.FromString(encoded_event), offset, time_ms
-                )
+                return HistoricalEvent(ref, write, event_pb2.Event.FromString(encoded_event), offset, time_ms)
         self.missing_count += 1
         return None
 
@@ -210,9 +195,7 @@ class HistoryReader:
         if commit is not None:
             self._commits.move_to_end(offset)
             return commit
-        if self._is_limited and (
-            self._commits_read >= MAX_COMMITS_READ or self._bytes_read >= MAX_READ_BYTES
-        ):
+        if self._is_limited and (self._commits_read >= MAX_COMMITS_READ or self._bytes_read >= MAX_READ_BYTES):
             raise ReadLimitExceeded
         commits = await self._replica.read_commits(offset, 1)
         if not commits or commits[0].offset != offset:
@@ -231,9 +214,7 @@ class HistoryWalk:
     Events in domains that the caller may not read are treated as missing.
     """
 
-    def __init__(
-        self, reader: HistoryReader, start_refs: Iterable[EventRef], can_read: DomainVisibility
-    ) -> None:
+    def __init__(self, reader: HistoryReader, start_refs: Iterable[EventRef], can_read: DomainVisibility) -> None:
         self._reader = reader
         self._can_read = can_read
         self._visited: set[EventRef] = set()
@@ -302,23 +283,15 @@ async def read_past_nodes(
     return await _build_view(replica, keys, ancestors, time_ms, label, prefetch=prefetch)
 
 
-async def read_past_domains(
-    replica: Replica, domains: Sequence[str], time_ms: int
-) -> HistoricalView:
+async def read_past_domains(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
     """Returns a view of `domains` at `time_ms`. Raises `ServiceError` or `LogError`."""
     # Domains inherit rules from their ancestors.
     ancestors = _with_ancestors(replica.state, domains)
-    keys = [
-        Key(domain, f"domains/{domain}", aspect)
-        for domain in ancestors
-        for aspect in DOMAIN_ASPECTS
-    ]
+    keys = [Key(domain, f"domains/{domain}", aspect) for domain in ancestors for aspect in DOMAIN_ASPECTS]
     return await _build_view(replica, keys, ancestors, time_ms, "a requested domain")
 
 
-async def read_past_conflicts(
-    replica: Replica, domain_filter: Callable[[str], bool], time_ms: int
-) -> HistoricalView:
+async def read_past_conflicts(replica: Replica, domain_filter: Callable[[str], bool], time_ms: int) -> HistoricalView:
     """Returns the conflicts that existed at `time_ms` in the domains that match `domain_filter`.
 
     Raises `ServiceError` or `LogError`.
@@ -330,9 +303,7 @@ async def read_past_conflicts(
     return await _build_view(replica, keys, domains, time_ms, "a resource with a conflict")
 
 
-async def read_all_past_records(
-    replica: Replica, domains: Sequence[str], time_ms: int
-) -> HistoricalView:
+async def read_all_past_records(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
     """Returns a view of all records in `domains`, their ancestors and their children at `time_ms`.
 
     Nodes are included only for `domains` themselves. Raises `ServiceError` or `LogError`.
@@ -341,10 +312,7 @@ async def read_all_past_records(
     await _require_log_covers(replica, time_ms)
     related_domains = _with_ancestors(state, domains)
     related_domains += [
-        child
-        for parent in domains
-        for child in state.authority.list_children(parent)
-        if child not in requested_domains
+        child for parent in domains for child in state.authority.list_children(parent) if child not in requested_domains
     ]
     node_lists = (state.table.subjects.get((domain, "nodes"), ()) for domain in requested_domains)
     if sum(len(nodes) for nodes in node_lists) > MAX_HISTORICAL_NODES:
@@ -356,31 +324,19 @@ async def read_all_past_records(
         for subject in names
     )
     commands = (
-        (domain, subject)
-        for domain in set(related_domains)
-        for subject in state.table.commands.iter_subjects(domain)
+        (domain, subject) for domain in set(related_domains) for subject in state.table.commands.iter_subjects(domain)
     )
     subjects = list(islice(chain(resources, commands), MAX_HISTORICAL_SUBJECTS + 1))
     if len(subjects) > MAX_HISTORICAL_SUBJECTS:
         raise query_too_large_error(f"{MAX_HISTORICAL_SUBJECTS} resources")
     keys = (
-        Key(domain, subject, aspect)
-        for domain, subject in subjects
-        for aspect in state.table.peek(domain, subject)
+        Key(domain, subject, aspect) for domain, subject in subjects for aspect in state.table.peek(domain, subject)
     )
-    return await _build_view(
-        replica, keys, related_domains, time_ms, "a requested domain", prefetch=True
-    )
+    return await _build_view(replica, keys, related_domains, time_ms, "a requested domain", prefetch=True)
 
 
 async def _build_view(
-    replica: Replica,
-    keys: Iterable[Key],
-    domains: Collection[str],
-    time_ms: int,
-    label: str,
-    *,
-    prefetch: bool = False,
+    replica: Replica, keys: Iterable[Key], domains: Collection[str], time_ms: int, label: str, *, prefetch: bool = False
 ) -> HistoricalView:
     """Reconstructs the values of `keys` and the authority records of `domains` as of `time_ms`.
 
@@ -415,9 +371,7 @@ async def _build_view(
         raise build_history_unavailable_error(
             f"the event log no longer contains the state of {label} at the requested time"
         )
-    return HistoricalView(
-        state, siblings, authority, _rebuild_conflicts(reader, state, siblings, time_ms)
-    )
+    return HistoricalView(state, siblings, authority, _rebuild_conflicts(reader, state, siblings, time_ms))
 
 
 def _rebuild_conflicts(
@@ -438,19 +392,13 @@ async def _require_log_covers(replica: Replica, time_ms: int) -> None:
     """Raises `ServiceError` if the log starts after `time_ms`, because an empty result would be misleading."""
     first_commits = await replica.read_commits(0, 1)
     if not first_commits or first_commits[0].time_ms > time_ms:
-        raise build_history_unavailable_error(
-            "this controller's event log starts after the requested time"
-        )
+        raise build_history_unavailable_error("this controller's event log starts after the requested time")
 
 
 def _with_ancestors(state: FederationState, domains: Iterable[str]) -> list[str]:
     """Returns the domains and all their ancestors."""
     return list(
-        dict.fromkeys(
-            ancestor
-            for domain in domains
-            for ancestor in state.authority.get_path(domain) or (domain,)
-        )
+        dict.fromkeys(ancestor for domain in domains for ancestor in state.authority.get_path(domain) or (domain,))
     )
 
 
@@ -473,11 +421,7 @@ async def _read_past_authority(
 
 
 async def read_past_siblings(
-    reader: HistoryReader,
-    key: Key,
-    time_ms: int,
-    start_values: Siblings = (),
-    excluded_write: Dot | None = None,
+    reader: HistoryReader, key: Key, time_ms: int, start_values: Siblings = (), excluded_write: Dot | None = None
 ) -> Siblings:
     """Returns a key's concurrent values as of `time_ms`.
 
@@ -522,15 +466,11 @@ async def read_past_siblings(
         pending_refs.extend(predecessors)
     # Events keep referring to the last write of every former writer, long after retention has removed it. Such a write
     # is not needed if a value that was found had already replaced it.
-    reader.missing_count -= sum(
-        any(has_seen(write.context, *dot) for write in writes) for dot in missing_dots
-    )
+    reader.missing_count -= sum(any(has_seen(write.context, *dot) for write in writes) for dot in missing_dots)
     return merge_writes(writes)
 
 
-def _get_node_and_policy_keys(
-    state: FederationState, subjects: Sequence[str], ancestors: Iterable[str]
-) -> list[Key]:
+def _get_node_and_policy_keys(state: FederationState, subjects: Sequence[str], ancestors: Iterable[str]) -> list[Key]:
     """Returns the keys needed to reconstruct the given nodes and the policies that they inherit from `ancestors`."""
     keys = [
         Key(domain, subject, aspect)
@@ -546,10 +486,7 @@ def _get_node_and_policy_keys(
 
 def find_governing_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the keys of the policies, artifacts and trust records against which a domain's nodes are evaluated."""
-    keys: list[Key] = [
-        Key(domain, f"domains/{domain}", aspect)
-        for aspect in (DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)
-    ]
+    keys: list[Key] = [Key(domain, f"domains/{domain}", aspect) for aspect in (DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)]
     keys += (trust_key(domain), *policy_keys(state, domain))
     for collection in ("artifacts", "releases", "revocations", EXCEPTIONS):
         for subject in state.iter_subjects(domain, collection):
@@ -567,16 +504,10 @@ def parse_as_of_time_ms(request: Any) -> int:
 
 def build_history_unavailable_error(message: str) -> ServiceError:
     """Returns the error for a time whose state cannot be reconstructed."""
-    return ServiceError(
-        grpc.StatusCode.OUT_OF_RANGE,
-        "HISTORY_UNAVAILABLE",
-        f"{message}; specify a later time",
-    )
+    return ServiceError(grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE", f"{message}; specify a later time")
 
 
-def query_too_large_error(
-    limit: str, alternative: str = "individual nodes with GetNode"
-) -> ServiceError:
+def query_too_large_error(limit: str, alternative: str = "individual nodes with GetNode") -> ServiceError:
     """Returns the error for a historical query that covers too many resources."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
@@ -589,9 +520,7 @@ def compute_past_freshness(replica: Replica, state_view: HistoricalView, time_ms
     """Returns the data freshness as it was at `time_ms`, computed from the historical view."""
     own_domain = replica.config.controller.domain
     log_lag_ms = max(0, time_ms - get_current_freshness(replica).known_ms)
-    return Freshness(
-        replica.state, own_domain, time_ms, historical_state=state_view, log_age_ms=log_lag_ms
-    )
+    return Freshness(replica.state, own_domain, time_ms, historical_state=state_view, log_age_ms=log_lag_ms)
 
 
 async def read_past_columns(

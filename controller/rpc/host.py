@@ -20,12 +20,7 @@ from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.config.moves import read_moves
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.fleet.attention.signals import (
-    IncompleteBundle,
-    ProviderKeysSignal,
-    Signals,
-    StrayAgent,
-)
+from controller.fleet.attention.signals import IncompleteBundle, ProviderKeysSignal, Signals, StrayAgent
 from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
@@ -79,11 +74,7 @@ class Host:
     """A replica and its installed features. The constructor raises `ConfigError` for an invalid configuration."""
 
     def __init__(
-        self,
-        replica: Replica,
-        links: Links,
-        oidc: OidcAuthenticator | None,
-        config_file: Path | None,
+        self, replica: Replica, links: Links, oidc: OidcAuthenticator | None, config_file: Path | None
     ) -> None:
         self.replica = replica
         self.config = config = replica.config
@@ -122,16 +113,12 @@ class Host:
         self.blobs = BlobStore(config.blob_directory)
         links.attach(replica, self.blobs, self.local_calls)
         #: `carry` charges tunnel traffic against the uplink's bandwidth limits.
-        self.payloads, self.payload_rights, self.carry = _create_payload_components(
-            replica, links, self.blobs
-        )
+        self.payloads, self.payload_rights, self.carry = _create_payload_components(replica, links, self.blobs)
 
         ledger = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY)
         self.before_serving(lambda: asyncio.to_thread(ledger.load))
         replica.set_bundle_history(ledger.peer)
-        links.get_peer_positions = lambda peer: get_peer_positions(
-            replica.state, links, ledger, peer
-        )
+        links.get_peer_positions = lambda peer: get_peer_positions(replica.state, links, ledger, peer)
         self.signals.provide(IncompleteBundle, ledger.list_incomplete_bundles)
         #: Holds the record of the bundles exchanged with each peer.
         self.ledger_handover = LedgerHandover(replica, ledger)
@@ -140,20 +127,14 @@ class Host:
         self.node_links = NodeLinkService(replica, self.blobs, authenticator)
         self.signals.provide(StrayAgent, self.node_links.link_manager.list_stray_agents)
         self.relay_links = RelayLinkService(self.node_links.link_manager)
-        self.listeners.add_streams(
-            nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server, self.node_links
-        )
-        self.listeners.add_streams(
-            relay_pb2_grpc.add_RelayLinkServiceServicer_to_server, self.relay_links
-        )
+        self.listeners.add_streams(nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server, self.node_links)
+        self.listeners.add_streams(relay_pb2_grpc.add_RelayLinkServiceServicer_to_server, self.relay_links)
         self.run_on_leader(self.node_links)
         self.run_always(self.node_links.link_manager.connectivity.last_observation)
         self.run_on_leader(self.relay_links)
 
         if isinstance(replica.log, ArchivedLog):
-            self.run_always(
-                LogCompactor(replica, replica.log, int(config.log.budget_mib * 1024**2))
-            )
+            self.run_always(LogCompactor(replica, replica.log, int(config.log.budget_mib * 1024**2)))
             self.run_always(ArchivePruner(replica, replica.log, config.history))
 
     async def find_payload(self, domain: str, digest: str) -> Path | None:
@@ -263,10 +244,7 @@ def _create_authenticator(replica: Replica) -> CertificateAuthenticator | None:
         return None
     moves = read_moves(replica.config.controller.data_dir)
     authenticator = CertificateAuthenticator(
-        replica.credentials,
-        replica.state,
-        moves=moves,
-        awaits_own_grant=lambda: replica.signing_blocked == KEY_UNKNOWN,
+        replica.credentials, replica.state, moves=moves, awaits_own_grant=lambda: replica.signing_blocked == KEY_UNKNOWN
     )
     authenticator.checks.append(RevocationCheck(replica.revocations).check)
     authenticator.checks.append(partial(check_tpm_client, replica.state, replica.revocations))
@@ -282,22 +260,14 @@ def _create_payload_components(
     throttle: TrafficMeter = skip_metering
     if config.parent is not None:
         parent = ParentPayloadClient(replica, links, config.parent)
-        source, find_delta, throttle = apply_link_limits(
-            parent.fetch, parent.find_delta, config.uplink, data_dir
-        )
+        source, find_delta, throttle = apply_link_limits(parent.fetch, parent.find_delta, config.uplink, data_dir)
         fetch_owners = parent.query_owners
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
 
     def find_delta_bases(digest: str) -> set[str]:
         state = replica.state
-        return find_delta_base_digests(
-            state, state.authority.list_subtree(config.controller.domain), digest
-        )
+        return find_delta_base_digests(state, state.authority.list_subtree(config.controller.domain), digest)
 
-    payloads = ReplicatedPayloads(
-        store, source, data_dir / "payload-changes", find_delta, find_delta_bases
-    )
-    payloads.rollback_payloads = lambda: find_rollback_payloads(
-        replica.state, config.controller.domain
-    )
+    payloads = ReplicatedPayloads(store, source, data_dir / "payload-changes", find_delta, find_delta_bases)
+    payloads.rollback_payloads = lambda: find_rollback_payloads(replica.state, config.controller.domain)
     return payloads, PayloadAuthorizer(replica, blobs.owners.uploaded, fetch_owners), throttle

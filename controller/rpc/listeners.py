@@ -48,16 +48,10 @@ class Listeners:
         self._probes = HealthListener(replica, self._addresses.health_address)
         reads = ReadFreshnessChecker(replica)
 
-        def create_server(
-            server_authenticator: Authenticator | None, *options: tuple[str, int]
-        ) -> grpc.aio.Server:
+        def create_server(server_authenticator: Authenticator | None, *options: tuple[str, int]) -> grpc.aio.Server:
             return new_server(
                 CallInterceptor(
-                    rejections,
-                    replica.telemetry,
-                    server_authenticator,
-                    authorizer=replica.authorizer,
-                    reads=reads,
+                    rejections, replica.telemetry, server_authenticator, authorizer=replica.authorizer, reads=reads
                 ),
                 options,
             )
@@ -68,9 +62,7 @@ class Listeners:
             domain = replica.config.controller.domain
             self._user_server = create_server(UserAuthenticator(authenticator, oidc, domain))
         #: The servers that expose the user API. Machines connect only to the main server.
-        self._servers = [
-            server for server in (self._main_server, self._user_server) if server is not None
-        ]
+        self._servers = [server for server in (self._main_server, self._user_server) if server is not None]
         self._admin_server: grpc.aio.Server | None = None
         self._streams = GenericRegistration([self._main_server])
 

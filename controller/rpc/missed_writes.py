@@ -32,15 +32,11 @@ class MissedWrites:
     `written_subjects` contains every subject that was written since `offset`, or is None if they are unknown.
     """
 
-    def __init__(
-        self, state: FederationState, offset: int, written_subjects: set[str] | None
-    ) -> None:
+    def __init__(self, state: FederationState, offset: int, written_subjects: set[str] | None) -> None:
         self._state = state
         self._offset = offset
         # Control records, such as authority transfers, can change which of several concurrent values wins.
-        self._winners_may_differ = (
-            bool(state.control_offsets) and state.control_offsets[-1] >= offset
-        )
+        self._winners_may_differ = bool(state.control_offsets) and state.control_offsets[-1] >= offset
         self._candidates = written_subjects
         if written_subjects is not None and self._winners_may_differ:
             self._candidates = written_subjects | {key.subject for key in state.conflicts.open_keys}
@@ -60,11 +56,7 @@ class MissedWrites:
 
     def find_subject_keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the keys of one subject that may have changed."""
-        if not (
-            self._candidates is None
-            or subject in self._candidates
-            or domain in self._confirmed_domains
-        ):
+        if not (self._candidates is None or subject in self._candidates or domain in self._confirmed_domains):
             return []
         return [
             Key(domain, subject, aspect)
@@ -77,9 +69,7 @@ class MissedWrites:
         return [
             key
             for collection in collections
-            async for domain, subject in iter_in_slices(
-                self._state.iter_subjects_in_all_domains(collection)
-            )
+            async for domain, subject in iter_in_slices(self._state.iter_subjects_in_all_domains(collection))
             for key in self.find_subject_keys(domain, subject)
         ]
 

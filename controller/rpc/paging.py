@@ -97,12 +97,7 @@ def parse_page(request: Any) -> Page:
     return Page(size, after, query)
 
 
-def paginate(
-    request: Message,
-    items: Iterable[str],
-    to_message: Callable[[str], Message | None],
-    **fields: Any,
-) -> Any:
+def paginate(request: Message, items: Iterable[str], to_message: Callable[[str], Message | None], **fields: Any) -> Any:
     """Builds one page of the response to a list request.
 
     Args:

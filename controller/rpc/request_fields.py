@@ -28,9 +28,7 @@ _ID_FIELDS: Final = {
     "domains/": ("domain", "for_domain", "from_domain", "to_domain", "parent", "durable_at"),
     "nodes/": ("node", "nodes", "from_node", "to_node"),
 }
-_COLLECTION_BY_FIELD: Final = {
-    field: name for name, fields in _ID_FIELDS.items() for field in fields
-}
+_COLLECTION_BY_FIELD: Final = {field: name for name, fields in _ID_FIELDS.items() for field in fields}
 
 
 def reject_unknown_fields(request: Message) -> None:
@@ -149,11 +147,7 @@ def _enum_fields(message_type: Descriptor, prefix: str = "") -> tuple[_EnumField
             values = {value.number: value.name for value in field.enum_type.values}
         elif field_type is not None and not field_type.GetOptions().map_entry:
             # Skip the well-known types. They contain no Souverix enums, and some are recursive.
-            subfields = (
-                ()
-                if field_type.file.package == "google.protobuf"
-                else _enum_fields(field_type, f"{path}.")
-            )
+            subfields = () if field_type.file.package == "google.protobuf" else _enum_fields(field_type, f"{path}.")
         if values or subfields:
             enum_fields.append(_EnumField(field.name, field.is_repeated, path, values, subfields))
     return tuple(enum_fields)

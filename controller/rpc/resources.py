@@ -18,10 +18,7 @@ from controller.fleet.provenance import describe_manual_deletion
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, exists, timestamp
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.field_masks import (
-    apply_update_mask,
-    split_update_mask,
-)
+from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
 from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
@@ -112,9 +109,7 @@ class ResourceMethods(ServicePart, Generic[M]):
             check_domain(context.proposal, domain)
             if exists(context.proposal, domain, subject):
                 name = self.kind.name(domain, subject)
-                raise AlreadyExists(
-                    f"{name} already exists; update it or choose another ID", subject=name
-                )
+                raise AlreadyExists(f"{name} already exists; update it or choose another ID", subject=name)
             now = timestamp(context.proposal.wall_ms)
             context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
             context.write(domain, subject, self.kind.aspect, request.spec)
@@ -227,14 +222,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         needs_authority = needs_authority and self.needs_authority
         name = self.kind.name(domain, subject)
         return await write(
-            self._replica,
-            request,
-            caller,
-            domain,
-            name,
-            decide,
-            fill_response,
-            needs_authority=needs_authority,
+            self._replica, request, caller, domain, name, decide, fill_response, needs_authority=needs_authority
         )
 
     def _validate(self, spec: Any) -> None:
@@ -246,9 +234,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Checks the etag and returns the current value. Raises `NotFound` or `EtagMismatch`."""
         if not self.kind.exists(state_view, domain, subject):
             raise self.kind.not_found_error(domain, subject)
-        check_etag(
-            etag, self.kind.etag(state_view, domain, subject), self.kind.name(domain, subject)
-        )
+        check_etag(etag, self.kind.etag(state_view, domain, subject), self.kind.name(domain, subject))
         current = self.kind.aspect.read(state_view, domain, subject)
         return self.kind.message().spec if current is None else current
 
@@ -256,22 +242,13 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Returns the name of the field in `message` that has this resource type, or an empty string."""
         kind = self.kind.message.DESCRIPTOR.full_name
         fields = message.DESCRIPTOR.fields
-        return next(
-            (
-                field.name
-                for field in fields
-                if field.message_type and field.message_type.full_name == kind
-            ),
-            "",
-        )
+        return next((field.name for field in fields if field.message_type and field.message_type.full_name == kind), "")
 
 
 class _ResourceView(Generic[M]):
     """The resources selected by a list or watch request. The constructor raises `InvalidWrite` or `NotFound`."""
 
-    def __init__(
-        self, methods: ResourceMethods[M], replica: Replica, request: Any, caller: Caller
-    ) -> None:
+    def __init__(self, methods: ResourceMethods[M], replica: Replica, request: Any, caller: Caller) -> None:
         self._methods, self._caller = methods, caller
         self._state = replica.state
         is_resumed = bool(getattr(request, "resume_token", ""))
@@ -293,11 +270,7 @@ class _ResourceView(Generic[M]):
     def find_dependents(self, keys: Sequence[Key]) -> Iterator[str]:
         """Yields the resources whose visibility or computed fields depend on any of `keys`."""
         for domain, subject, aspect in keys:
-            if (
-                aspect == EXISTENCE
-                and subject == f"domains/{domain}"
-                and self._scope.covers(domain)
-            ):
+            if aspect == EXISTENCE and subject == f"domains/{domain}" and self._scope.covers(domain):
                 yield from self._methods.kind.list_names(self._state, [domain])
         for domain, subject in self._methods.find_dependents(keys):
             if self._scope.covers(domain):

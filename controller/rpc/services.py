@@ -67,18 +67,14 @@ class Services:
                 serve = partial(self._anchors.watch, partial(redact_watch, serve))
             handlers[method.name] = _rpc_handler(self._replica, method, serve)
         for server in to:
-            server.add_generic_rpc_handlers(
-                [grpc.method_handlers_generic_handler(service.full_name, handlers)]
-            )
+            server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service.full_name, handlers)])
 
     @property
     def names(self) -> list[str]:
         """The full names of the services."""
         return list(dict.fromkeys(name.split("/")[1] for name in self._methods))
 
-    def find_write_handler(
-        self, name: str
-    ) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
+    def find_write_handler(self, name: str) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
         """Returns the request type and handler of a forwardable write method, or None for any other method.
 
         A write method is a unary method whose request has a `request_id`.
@@ -92,9 +88,7 @@ class Services:
         return message_factory.GetMessageClass(method.input_type), unary
 
 
-def _rpc_handler(
-    replica: Replica, method: MethodDescriptor, handler: Any
-) -> grpc.RpcMethodHandler[Any, Any]:
+def _rpc_handler(replica: Replica, method: MethodDescriptor, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
     if method.server_streaming:
 
         async def stream(request: Any, context: Any) -> AsyncIterator[Message]:
@@ -130,11 +124,7 @@ class LocalCalls:
         self._services = services
 
     async def audit_denial(
-        self,
-        method: str,
-        caller: Caller,
-        error: ServiceError | FederationError,
-        request: Any = None,
+        self, method: str, caller: Caller, error: ServiceError | FederationError, request: Any = None
     ) -> None:
         """Audits the rejection of a peer's request or a batch item. See `RejectionAudit.record` for the arguments.
 
@@ -153,17 +143,14 @@ class LocalCalls:
             raise ServiceError(
                 grpc.StatusCode.UNIMPLEMENTED,
                 "METHOD_UNKNOWN",
-                f"this controller does not support {method}; the forwarding controller runs a "
-                "different version",
+                f"this controller does not support {method}; the forwarding controller runs a different version",
             )
         request_type, handler = write
         try:
             parsed = request_type.FromString(request)
         except DecodeError as error:
             raise ServiceError(
-                grpc.StatusCode.INVALID_ARGUMENT,
-                "MALFORMED",
-                f"failed to parse the forwarded {method} request",
+                grpc.StatusCode.INVALID_ARGUMENT, "MALFORMED", f"failed to parse the forwarded {method} request"
             ) from error
         reject_unknown_fields(parsed)
         try:

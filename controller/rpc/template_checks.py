@@ -31,9 +31,7 @@ async def check_templates(request: Message) -> None:
     for field, configuration in find_configurations(request):
         try:
             templates, values = split_configuration(struct_to_document(configuration))
-            has_all_values = not (
-                has_secrets(values) or any(map(may_depend_on_node, templates.values()))
-            )
+            has_all_values = not (has_secrets(values) or any(map(may_depend_on_node, templates.values())))
             # Only a command's document is complete enough to render. Other configurations can inherit values.
             if field == "document" and has_all_values:
                 await run(_CHECKER, render, templates, values, {})
@@ -41,9 +39,7 @@ async def check_templates(request: Message) -> None:
                 await run(_CHECKER, check, templates)
                 checked_templates.update(templates.items())
         except RendererFailed as error:
-            raise ServiceError(
-                grpc.StatusCode.UNAVAILABLE, "TEMPLATES_NOT_CHECKED", f"{error}; try again"
-            ) from error
+            raise ServiceError(grpc.StatusCode.UNAVAILABLE, "TEMPLATES_NOT_CHECKED", f"{error}; try again") from error
         except ValueError as error:
             raise InvalidWrite(str(error), field=field) from error
 

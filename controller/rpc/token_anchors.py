@@ -37,10 +37,7 @@ class TokenAnchors:
         self._cached: tuple[Head, str] | None = None
 
     async def watch(
-        self,
-        handler: Callable[[Any, Caller], AsyncGenerator[Any, None]],
-        request: Any,
-        caller: Caller,
+        self, handler: Callable[[Any, Caller], AsyncGenerator[Any, None]], request: Any, caller: Caller
     ) -> AsyncGenerator[Any, None]:
         """Wraps a watch handler, verifying the log anchor of the incoming resume token and adding one to outgoing
         tokens.
@@ -51,9 +48,7 @@ class TokenAnchors:
         if request.resume_token:
             token = await self.remove(request.resume_token, "resume_token")
             if token is None:
-                raise build_token_expired_error(
-                    "the event log was restored or replaced, or resume_token is too old"
-                )
+                raise build_token_expired_error("the event log was restored or replaced, or resume_token is too old")
             request.resume_token = token
         async with aclosing(handler(request, caller)) as responses:
             async for response in responses:
@@ -75,9 +70,7 @@ class TokenAnchors:
         if match is None:
             raise build_invalid_token_error(field)
         position, anchor, next_offset = match.groups()
-        if anchor != self._get_current_anchor() and anchor != await self._find_anchor(
-            int(next_offset)
-        ):
+        if anchor != self._get_current_anchor() and anchor != await self._find_anchor(int(next_offset)):
             return None
         return position
 

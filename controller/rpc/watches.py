@@ -152,9 +152,7 @@ class Watch(Generic[R]):
         self._include_computed = include_computed
         self._sort_items = sort_items
         self._invalidations = _summarize_invalidations(replica.state)
-        self._tokens = ResumeTokens(
-            replica.state, request, b"%b/%b" % (replica.log_nonce, self._invalidations)
-        )
+        self._tokens = ResumeTokens(replica.state, request, b"%b/%b" % (replica.log_nonce, self._invalidations))
         self._start_offset = replica.state.next_offset
         self._backlog = Backlog(self._find_head())
         self._wake_event = asyncio.Event()
@@ -241,9 +239,7 @@ class Watch(Generic[R]):
             _logger.exception("failed to find the watched items that a commit changed")
             self._failure = error
         if _summarize_invalidations(self._state) != self._invalidations:
-            self._failure = build_token_expired_error(
-                "a domain was retired, or the validity of past events changed"
-            )
+            self._failure = build_token_expired_error("a domain was retired, or the validity of past events changed")
         self._backlog.head = self._find_head()
         if self._failure or self._backlog:
             self._wake_event.set()
@@ -251,10 +247,7 @@ class Watch(Generic[R]):
     def _find_head(self) -> Position:
         """Returns the position of a watch that has nothing left to send."""
         resume_offset = fully_applied_offset(self._state)
-        if (
-            self._include_computed
-            and (stale_offset := self._replica.nodes.stale_offset) is not None
-        ):
+        if self._include_computed and (stale_offset := self._replica.nodes.stale_offset) is not None:
             # The first messages of this watch covered the effects of all commits before its start.
             resume_offset = min(resume_offset, max(stale_offset, self._start_offset))
         return Position(self._state.next_offset, resume_offset)
@@ -281,9 +274,7 @@ class Watch(Generic[R]):
             self._hidden_items.add(item)
         return WatchEvent(token, item) if was_sent else None
 
-    async def _build_events(
-        self, items: Iterable[str], token: str
-    ) -> AsyncGenerator[WatchEvent[R], None]:
+    async def _build_events(self, items: Iterable[str], token: str) -> AsyncGenerator[WatchEvent[R], None]:
         """Yields the items' events, pausing regularly. A watch that matches nothing would otherwise never suspend."""
         remaining = iter(items)
         while batch := list(islice(remaining, ITEMS_PER_SLICE)):
@@ -347,18 +338,14 @@ class ResumeTokens:
         return resume_position(token, self._query, int, range(self._state.next_offset + 1))
 
 
-def resume_position(
-    token: str, query: str, kind: type[T], known_positions: Container[T] | None = None
-) -> T:
+def resume_position(token: str, query: str, kind: type[T], known_positions: Container[T] | None = None) -> T:
     """Decodes the position in a resume token. Raises `InvalidWrite` or `ServiceError`.
 
     `query` is the watch's query digest. `known_positions`, if given, contains the valid resume positions.
     """
     token_query, position = decode_token(token, "resume_token", kind)
     if token_query != query or (known_positions is not None and position not in known_positions):
-        raise build_token_expired_error(
-            "resume_token is too old or belongs to a different event log, process or query"
-        )
+        raise build_token_expired_error("resume_token is too old or belongs to a different event log, process or query")
     return position
 
 

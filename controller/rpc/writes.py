@@ -12,12 +12,7 @@ from controller.auth.methods import create_response, method_for_request
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.state_view import StateView
 from controller.replica.replica import Replica
-from controller.replica.writes import (
-    ForwardedWriteResult,
-    LocalWriteResult,
-    WriteCall,
-    WriteContext,
-)
+from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext
 from controller.rpc.request_fields import check_enums
 from controller.rpc.rules.severity_checks import ReviewNeeded
 from controller.rpc.rules.table import AdmissionChecker
@@ -153,9 +148,7 @@ async def write_as_parent(
             )
         decide(context)
 
-    return await write(
-        replica, request, caller, parent, resource, decide_with_authority, fill_response
-    )
+    return await write(replica, request, caller, parent, resource, decide_with_authority, fill_response)
 
 
 def generate_id(caller: Caller, request_id: str, digits: int, *discriminators: object) -> str:

@@ -81,8 +81,5 @@ class DeadlineQueue(Generic[K]):
     def _compact(self) -> None:
         if len(self._heap) <= 2 * len(self._deadlines) + MAX_STALE_ENTRIES:
             return
-        self._heap = [
-            (deadline, next(self._insertion_counter), key)
-            for key, deadline in self._deadlines.items()
-        ]
+        self._heap = [(deadline, next(self._insertion_counter), key) for key, deadline in self._deadlines.items()]
         heapq.heapify(self._heap)

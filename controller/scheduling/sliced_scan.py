@@ -19,9 +19,7 @@ SLICE_SIZE = 64
 NAMES_PER_SLICE = 4096
 
 
-async def iter_in_slices(
-    items: Iterable[Item], slice_size: int | None = None
-) -> AsyncGenerator[Item, None]:
+async def iter_in_slices(items: Iterable[Item], slice_size: int | None = None) -> AsyncGenerator[Item, None]:
     """Yields `items`, and lets other tasks run after each slice. The state can change between slices."""
     for count, item in enumerate(items, 1):
         yield item

@@ -41,9 +41,7 @@ class SteadyClock:
     """A wall clock that ignores brief forward jumps and never runs ahead of the connected parent's clock."""
 
     def __init__(
-        self,
-        wall_ms: Callable[[], int] = wall_clock_ms,
-        steady_ms: Callable[[], int] = boot_clock_ms,
+        self, wall_ms: Callable[[], int] = wall_clock_ms, steady_ms: Callable[[], int] = boot_clock_ms
     ) -> None:
         #: Returns the parent's time in milliseconds since the epoch, or None while disconnected.
         self.parent_ms: Callable[[], int | None] = lambda: None
@@ -54,9 +52,7 @@ class SteadyClock:
         self._epoch_ms = self.raw_ms() - steady_ms()
         self._jumped_at_ms: int | None = None
 
-    def follow_parent(
-        self, parent_ms: Callable[[], int | None], has_recovered: Callable[[], bool]
-    ) -> None:
+    def follow_parent(self, parent_ms: Callable[[], int | None], has_recovered: Callable[[], bool]) -> None:
         """Sets the callbacks that provide the parent's time and the recovery status."""
         self.parent_ms, self.has_recovered = parent_ms, has_recovered
 

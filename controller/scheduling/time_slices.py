@@ -60,11 +60,7 @@ class TimeSlicer:
 
     async def pause(self, spent_s: float) -> None:
         """Pauses after a slice that took `spent_s`, long enough to keep the work within its share of time."""
-        start_s, start_cpu_s, start_rpc_count = (
-            time.monotonic(),
-            time.thread_time(),
-            self._rpc_counter.count,
-        )
+        start_s, start_cpu_s, start_rpc_count = (time.monotonic(), time.thread_time(), self._rpc_counter.count)
         await asyncio.sleep(min(spent_s * (1 / self._time_fraction - 1), MAX_PAUSE_S))
         elapsed_s, cpu_s = time.monotonic() - start_s, time.thread_time() - start_cpu_s
         new_rpc_count = self._rpc_counter.count - start_rpc_count
@@ -99,9 +95,7 @@ class RpcPriority:
     of the time.
     """
 
-    def __init__(
-        self, has_backlog: Callable[[], bool], rpc_counter: RpcCounter = RPC_COUNTER
-    ) -> None:
+    def __init__(self, has_backlog: Callable[[], bool], rpc_counter: RpcCounter = RPC_COUNTER) -> None:
         self._has_backlog = has_backlog
         self._rpc_counter = rpc_counter
         self._seen_count = rpc_counter.count

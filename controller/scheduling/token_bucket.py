@@ -33,7 +33,5 @@ class TokenBucket:
         return self._tokens >= self._burst
 
     def _refill(self, now_s: float) -> None:
-        self._tokens = min(
-            self._burst, self._tokens + (now_s - self._last_refill_s) * self._tokens_per_s
-        )
+        self._tokens = min(self._burst, self._tokens + (now_s - self._last_refill_s) * self._tokens_per_s)
         self._last_refill_s = now_s

@@ -98,13 +98,7 @@ class WorkQueue(Generic[K]):
 
     def clear(self) -> None:
         """Removes all keys."""
-        for collection in (
-            self._ready_keys,
-            self._order,
-            self._delayed_keys,
-            self._scans,
-            self._retries,
-        ):
+        for collection in (self._ready_keys, self._order, self._delayed_keys, self._scans, self._retries):
             collection.clear()
         self._active_scan = None
 

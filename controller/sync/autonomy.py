@@ -16,9 +16,7 @@ from controller.sync.strategy import get_effective_sync_strategy
 from federation.rules.authority import AutonomyPermission
 
 
-def is_autonomy_restricted(
-    replica: Replica, permissions: Iterable[AutonomyPermission] = AutonomyPermission
-) -> bool:
+def is_autonomy_restricted(replica: Replica, permissions: Iterable[AutonomyPermission] = AutonomyPermission) -> bool:
     """Returns whether this controller is unexpectedly disconnected from its parent and lacks any of `permissions`."""
     config, table = replica.config, replica.state.authority
     record = table.records.get(config.controller.domain)

@@ -57,17 +57,13 @@ class ChildBudgets:
         if encoded_usage == self._stored:
             return
         try:
-            write_durably(
-                self._file, b'{"time_ms": %d, "children": %s}' % (wall_ms(), encoded_usage)
-            )
+            write_durably(self._file, b'{"time_ms": %d, "children": %s}' % (wall_ms(), encoded_usage))
             self._stored = encoded_usage
         except OSError as error:
             log_fields = {"path": str(self._file), "error": str(error)}
             _log.warning("failed to persist the quota usage of child controllers", extra=log_fields)
 
-    def _create_budget(
-        self, controller: str, used: Mapping[LimitMeasure, float], since_ms: int
-    ) -> ChildBudget:
+    def _create_budget(self, controller: str, used: Mapping[LimitMeasure, float], since_ms: int) -> ChildBudget:
         return ChildBudget(partial(self._get_limit, controller), used, since_ms)
 
     def _get_limit(self, controller: str) -> child_limit_pb2.ChildLimit:

@@ -110,10 +110,7 @@ class ParentDialer:
     async def run(self, journal: Journal) -> None:
         """Maintains the link until cancelled. Runs as a leader task."""
         await self._addresses.load()
-        self._leader_since_s, self._strategy = (
-            time.monotonic(),
-            get_effective_sync_strategy(self._replica),
-        )
+        self._leader_since_s, self._strategy = (time.monotonic(), get_effective_sync_strategy(self._replica))
         with self._replica.changes.listen(self._update_strategy):
             await self._maintain_link(journal)
 
@@ -171,28 +168,19 @@ class ParentDialer:
                 attempt = 0
             delay_ms = result.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
             attempt += 1
-            if strategy.mode in (
-                authority_pb2.SYNC_MODE_OPPORTUNISTIC,
-                authority_pb2.SYNC_MODE_PERIODIC,
-            ):
+            if strategy.mode in (authority_pb2.SYNC_MODE_OPPORTUNISTIC, authority_pb2.SYNC_MODE_PERIODIC):
                 delay_ms = min(delay_ms, int(MAX_PROBE_INTERVAL_S * 1000))
-            self._links.record_failed_attempt(
-                self._parent.controller, result.message, wall_ms() + delay_ms
-            )
+            self._links.record_failed_attempt(self._parent.controller, result.message, wall_ms() + delay_ms)
             await self._sleep_until_next_attempt(delay_ms / 1000)
 
-    async def _run_with_renewals(
-        self, journal: Journal, strategy: EffectiveSyncStrategy
-    ) -> _SessionEnd:
+    async def _run_with_renewals(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionEnd:
         """Runs a session until it closes, switching to a new session whenever the certificate is renewed."""
         current_attempt = self._start_attempt(journal, strategy)
         try:
             while True:
                 renewal_task = asyncio.create_task(self._renewed.wait())
                 try:
-                    await asyncio.wait(
-                        {current_attempt.task, renewal_task}, return_when=asyncio.FIRST_COMPLETED
-                    )
+                    await asyncio.wait({current_attempt.task, renewal_task}, return_when=asyncio.FIRST_COMPLETED)
                 finally:
                     renewal_task.cancel()
                 if current_attempt.task.done():
@@ -206,9 +194,7 @@ class ParentDialer:
         credentials = credential_source.current if credential_source is not None else None
         self._renewed.clear()
         driver = self._create_driver(journal, strategy)
-        return _SessionAttempt(
-            driver, spawn(self._run_session(driver, strategy, credentials), on_failure=None)
-        )
+        return _SessionAttempt(driver, spawn(self._run_session(driver, strategy, credentials), on_failure=None))
 
     async def _switch_certificate(
         self, current_attempt: _SessionAttempt, journal: Journal, strategy: EffectiveSyncStrategy
@@ -222,8 +208,7 @@ class ParentDialer:
         try:
             # No timeout is needed, because the new session closes itself if the parent does not respond.
             await asyncio.wait(
-                {established_task, new_attempt.task, current_attempt.task},
-                return_when=asyncio.FIRST_COMPLETED,
+                {established_task, new_attempt.task, current_attempt.task}, return_when=asyncio.FIRST_COMPLETED
             )
         finally:
             established_task.cancel()
@@ -234,9 +219,7 @@ class ParentDialer:
             return current_attempt
         await self._links.wait_until_drained(current_attempt.driver)
         _log.info("switched the parent link to the renewed certificate")
-        current_attempt.driver.close(
-            sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed"
-        )
+        current_attempt.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
         await cancel_and_wait(current_attempt.task)
         return new_attempt
 
@@ -265,15 +248,10 @@ class ParentDialer:
             ),
             self._links.verifier.get,
         )
-        return SessionDriver(
-            self._replica, journal, session, self._links, self._parent.addresses[0]
-        )
+        return SessionDriver(self._replica, journal, session, self._links, self._parent.addresses[0])
 
     async def _run_session(
-        self,
-        driver: SessionDriver,
-        strategy: EffectiveSyncStrategy,
-        credentials: Credentials | None,
+        self, driver: SessionDriver, strategy: EffectiveSyncStrategy, credentials: Credentials | None
     ) -> _SessionEnd:
         # The parent's expected server name is derived from this controller's certificate, one domain level up.
         tls, proofs, signer = None, [], self._replica.signer
@@ -283,19 +261,13 @@ class ParentDialer:
 
         def close_if_outdated(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
-            if (
-                applied_commit.authority_changed
-                and get_effective_sync_strategy(self._replica) != strategy
-            ):
+            if applied_commit.authority_changed and get_effective_sync_strategy(self._replica) != strategy:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
             # A bundle can deliver the revocation of the very host that this session is connected to.
             elif tls is not None and any(
-                key.domain in driver.session.scope.ancestors
-                for key in applied_commit.select_keys(STREAM_SEALED)
+                key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_SEALED)
             ):
-                message = (
-                    "an upstream controller was revoked; reconnecting to verify the parent again"
-                )
+                message = "an upstream controller was revoked; reconnecting to verify the parent again"
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
 
         self._links.on_session_opened(driver, PeerRole.PARENT)
@@ -307,9 +279,7 @@ class ParentDialer:
             async with await self._dialer.open(self._addresses.current, tls) as connection:
                 driver.on_replicas = partial(self._addresses.learn, route=connection.route)
                 driver.address, started_s = connection.route.address, time.monotonic()
-                call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(
-                    metadata=tuple(proofs)
-                )
+                call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(metadata=tuple(proofs))
                 sender_task = spawn(_send_frames(call, driver), on_failure=driver.abort)
                 try:
                     with self._replica.changes.listen(close_if_outdated):
@@ -317,9 +287,8 @@ class ParentDialer:
                 finally:
                     await cancel_and_wait(sender_task)
                     call.cancel()
-                if (
-                    close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
-                    and close.message.startswith(_CLOSED_BY_PEER_PREFIX)
+                if close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER and close.message.startswith(
+                    _CLOSED_BY_PEER_PREFIX
                 ):
                     outcome = await self._present_grant(connection.channel)
                     close = Close(close.reason, f"{close.message}; {outcome}")
@@ -327,9 +296,7 @@ class ParentDialer:
                 elif driver.live.is_set() or close.reason == sync_pb2.GOODBYE_REASON_RETIRED:
                     self._rejection = None
             if not driver.live.is_set():
-                has_untried_route = self._dialer.record_rejection(
-                    connection.route, *leader_hints[:1]
-                )
+                has_untried_route = self._dialer.record_rejection(connection.route, *leader_hints[:1])
             elif close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
                 self._dialer.record_disconnect(connection.route)
         except dial.Unreachable as error:
@@ -338,10 +305,7 @@ class ParentDialer:
         finally:
             self._links.on_session_closed(driver, close.message)
         if close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
-            _log.info(
-                "not connected to the parent",
-                extra={"address": driver.address, "reason": close.message},
-            )
+            _log.info("not connected to the parent", extra={"address": driver.address, "reason": close.message})
         return _SessionEnd(
             close.reason,
             close.message,
@@ -353,9 +317,7 @@ class ParentDialer:
     async def _present_grant(self, channel: grpc.aio.Channel) -> str:
         """Sends proof of membership to a parent that does not recognize this controller. Returns a status message."""
         controller, parent = self._replica.config.controller, self._parent.controller
-        grant = await search_log(
-            self._replica, read_grant(self._replica.state, controller.domain, parent)
-        )
+        grant = await search_log(self._replica, read_grant(self._replica.state, controller.domain, parent))
         if not grant.runs:
             return describe_missing_grant(parent)
         try:
@@ -410,8 +372,7 @@ class _SessionEnd:
 
 
 async def _send_frames(
-    call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse],
-    driver: SessionDriver,
+    call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse], driver: SessionDriver
 ) -> None:
     try:
         while (frame := await driver.next_frame()) is not None:
@@ -422,8 +383,7 @@ async def _send_frames(
 
 
 async def _receive_frames(
-    call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse],
-    leader_hints: list[str],
+    call: grpc.aio.StreamStreamCall[sync_pb2.ConnectRequest, sync_pb2.ConnectResponse], leader_hints: list[str]
 ) -> AsyncIterator[sync_pb2.Frame]:
     """Yields the frames received from the parent. Appends the leader address from a goodbye frame to `leader_hints`."""
     try:

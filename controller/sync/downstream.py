@@ -13,10 +13,7 @@ from federation.sync.session import SyncSession
 from souverix.internal.v1.aspect_pb2 import URGENCY_IMMEDIATE, URGENCY_PUSHED
 
 #: For each mode, the urgencies that trigger an immediate flush of all deferred changes.
-_FLUSHING_URGENCIES: Final = {
-    "push": (URGENCY_IMMEDIATE, URGENCY_PUSHED),
-    "batch": (URGENCY_IMMEDIATE,),
-}
+_FLUSHING_URGENCIES: Final = {"push": (URGENCY_IMMEDIATE, URGENCY_PUSHED), "batch": (URGENCY_IMMEDIATE,)}
 
 
 class DownstreamBatcher:
@@ -28,10 +25,7 @@ class DownstreamBatcher:
         """`children` maps each child's controller ID to its domain."""
         self._default = config.downstream
         by_domain = {section.domain: section for section in config.downstream.domains}
-        self._sections = {
-            controller: by_domain.get(domain) or self._default
-            for controller, domain in children.items()
-        }
+        self._sections = {controller: by_domain.get(domain) or self._default for controller, domain in children.items()}
         self._due_s = self._suspended_until_s = 0.0
 
     @property
@@ -51,14 +45,11 @@ class DownstreamBatcher:
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Flushes deferred changes if a commit contains an urgent event for the child."""
         section, session = self._section, self.session
-        other_origin_streams = (
-            stream for stream in applied_commit.streams if stream.origin.controller != session.peer
-        )
+        other_origin_streams = (stream for stream in applied_commit.streams if stream.origin.controller != session.peer)
         if section.frequency_s and any(map(session.scope.is_sent, other_origin_streams)):
             urgencies = _FLUSHING_URGENCIES[section.mode]
             if any(
-                key.aspect.options.urgency in urgencies and session.is_shared(key.domain)
-                for key in applied_commit.keys
+                key.aspect.options.urgency in urgencies and session.is_shared(key.domain) for key in applied_commit.keys
             ):
                 self.flush()
 
@@ -72,9 +63,7 @@ class DownstreamBatcher:
         frequency_s, now_s = self._section.frequency_s, time.monotonic()
         if not frequency_s:
             return False
-        is_batching_suspended = (
-            now_s < self._suspended_until_s or self.session.last_in_sync_ms is None
-        )
+        is_batching_suspended = now_s < self._suspended_until_s or self.session.last_in_sync_ms is None
         if is_batching_suspended or now_s >= self._due_s:
             self._due_s = now_s + frequency_s
             return False

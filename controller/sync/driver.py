@@ -30,16 +30,7 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.state.applied import AppliedCommit
-from federation.sync.effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Deliver,
-    Effect,
-    Ingest,
-    Live,
-    Send,
-)
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send
 from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
@@ -99,9 +90,7 @@ class SessionListener(Protocol):
     def on_in_sync_period_ended(self, peer: str, period: InSyncPeriod) -> None:
         """Called when a session that was in sync has stalled."""
 
-    def on_acknowledgement(
-        self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
-    ) -> None:
+    def on_acknowledgement(self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Called when the peer acknowledges that `positions` are durable at `domain`."""
 
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
@@ -178,9 +167,7 @@ class SessionDriver:
             try:
                 await self._ended.wait()
                 # Wait for the peer to close, because cancelling a read cancels the RPC and drops unsent frames.
-                await asyncio.wait(
-                    {receive_task}, timeout=self.compute_link_timeout_s(GOODBYE_TIMEOUT_S)
-                )
+                await asyncio.wait({receive_task}, timeout=self.compute_link_timeout_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
                 await cancel_and_wait(*self._tasks)
@@ -381,14 +368,8 @@ class SessionDriver:
                 self._links.on_in_sync_period_ended(self.session.peer, self.in_sync_period)
             self.in_sync_period = None
         elif self.session.peer_in_sync:
-            self.in_sync_period = InSyncPeriod(
-                self.in_sync_period.since_s if self.in_sync_period else now_s, now_s
-            )
-        elif (
-            self.in_sync_period is None
-            and now_s - self._first_frame_s >= AUTONOMOUS_AFTER_S
-            and not has_backlog
-        ):
+            self.in_sync_period = InSyncPeriod(self.in_sync_period.since_s if self.in_sync_period else now_s, now_s)
+        elif self.in_sync_period is None and now_s - self._first_frame_s >= AUTONOMOUS_AFTER_S and not has_backlog:
             # A busy link always has events in flight, so treat it as in sync once the peer has no backlog.
             self.in_sync_period = InSyncPeriod(now_s, now_s)
 
@@ -444,20 +425,12 @@ class SessionDriver:
         """
         scope = self.session.scope
         self._links.on_runs_received(
-            self,
-            [
-                received_run
-                for received_run in effect.runs
-                if scope.is_unambiguous(received_run.stream.domain)
-            ],
+            self, [received_run for received_run in effect.runs if scope.is_unambiguous(received_run.stream.domain)]
         )
         verified_runs = [self._verifier.verify_run(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
-            return [
-                receive_on_link(proposal, scope, checked_run.run, checked_run)
-                for checked_run in verified_runs
-            ]
+            return [receive_on_link(proposal, scope, checked_run.run, checked_run) for checked_run in verified_runs]
 
         try:
             with self._trace.ingest(effect.runs, effect.size) as span:
@@ -527,9 +500,7 @@ class SessionDriver:
     def _may_delay(self, applied_commit: AppliedCommit) -> bool:
         if self.is_child:
             return has_only_reports(applied_commit)
-        return is_routine_upstream(
-            self._replica.state, self.session.scope.own_domain, applied_commit
-        )
+        return is_routine_upstream(self._replica.state, self.session.scope.own_domain, applied_commit)
 
     def _is_pacing_suspended(self) -> bool:
         is_awaited = not self.is_child and self._replica.durability.has_waiters
@@ -553,9 +524,7 @@ class SessionDriver:
         if self._blocked_streams and not self._blocked_streams <= self._replica.state.blocked:
             self._fail("blocked streams can resume; reconnecting to compare stream positions")
             return
-        self._execute(
-            self.session.on_commit(monotonic_ms(), tree_changed=tree_changed, is_routine=is_routine)
-        )
+        self._execute(self.session.on_commit(monotonic_ms(), tree_changed=tree_changed, is_routine=is_routine))
         self._announce_in_sync()
 
     def _announce_in_sync(self) -> None:

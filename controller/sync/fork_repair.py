@@ -34,11 +34,7 @@ class StreamComparison:
     """Runs the fork searches of one session, whether initiated locally or by the peer."""
 
     def __init__(
-        self,
-        replica: Replica,
-        journal: Journal,
-        session: SyncSession,
-        send: Callable[[sync_pb2.Frame], None],
+        self, replica: Replica, journal: Journal, session: SyncSession, send: Callable[[sync_pb2.Frame], None]
     ) -> None:
         self._replica = replica
         self._journal = journal
@@ -69,9 +65,7 @@ class StreamComparison:
             await self._replica.handle_log_rollback(outcome.lost_incarnation, peer)
         if outcome.local_truncations:
             await self._journal.submit(
-                lambda proposal: truncate(
-                    proposal, outcome.local_truncations, peer, outcome.adopted_offset
-                )
+                lambda proposal: truncate(proposal, outcome.local_truncations, peer, outcome.adopted_offset)
             )
         if outcome.peer_truncations:
             request = sync_pb2.Truncate()
@@ -94,31 +88,23 @@ class StreamComparison:
         elif frame.HasField("show_run"):
             stream = stream_from_message(frame.show_run.after.stream)
             self._check_data_policy(stream)
-            if self._session.peer_role is PeerRole.CHILD and not self._session.scope.is_sent(
-                stream
-            ):
+            if self._session.peer_role is PeerRole.CHILD and not self._session.scope.is_sent(stream):
                 raise PeerError(f"stream {stream} is not shared with this child")
             run_reply = await self._run_search(fork_search.answer_show_run(state, frame.show_run))
             self._send(sync_pb2.Frame(run_shown=run_reply))
         elif frame.HasField("truncate"):
             if self._session.peer_role is not PeerRole.PARENT:
                 raise PeerError("a child cannot request truncation of its parent's streams")
-            streams = await self._run_search(
-                fork_search.plan_parent_truncations(state, frame.truncate)
-            )
+            streams = await self._run_search(fork_search.plan_parent_truncations(state, frame.truncate))
             if not streams:
                 # The parent is waiting for the truncation to close the session, so close it with an error instead.
                 raise PeerError("the events to truncate are not in this log")
-            await self._journal.submit(
-                lambda proposal: truncate(proposal, streams, self._session.peer)
-            )
+            await self._journal.submit(lambda proposal: truncate(proposal, streams, self._session.peer))
         elif self._pending_response is None or self._pending_response.done():
             raise PeerError("received a fork search response without a matching request")
         else:
             is_fork_found = frame.HasField("fork_found")
-            self._pending_response.set_result(
-                frame.fork_found if is_fork_found else frame.run_shown
-            )
+            self._pending_response.set_result(frame.fork_found if is_fork_found else frame.run_shown)
 
     def _check_data_policy(self, stream: StreamId) -> None:
         if stream.lane is not Lane.TELEMETRY:

@@ -46,9 +46,7 @@ class LocalExecutor(Protocol):
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
         """Calls the handler for `method` and returns its serialised response. Handler errors propagate."""
 
-    async def audit_denial(
-        self, method: str, caller: Caller, error: ServiceError | AccessDenied
-    ) -> None:
+    async def audit_denial(self, method: str, caller: Caller, error: ServiceError | AccessDenied) -> None:
         """Records in the audit log that a peer's write or data request was denied."""
 
 
@@ -58,18 +56,11 @@ class WriteForwarder:
     `next_hop` returns the session that leads to a given controller, or None if there is no route.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        local: LocalExecutor,
-        next_hop: Callable[[str], SessionDriver | None],
-    ) -> None:
+    def __init__(self, replica: Replica, local: LocalExecutor, next_hop: Callable[[str], SessionDriver | None]) -> None:
         self._replica = replica
         self._local = local
         self._next_hop = next_hop
-        self._pending_replies: dict[
-            int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]
-        ] = {}
+        self._pending_replies: dict[int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]] = {}
         self._last_forward_id = 0
         #: The number of peer writes currently being executed or relayed, by incoming session.
         self._active_request_counts: Counter[SessionDriver] = Counter()
@@ -182,11 +173,7 @@ class WriteForwarder:
         # batching must stay suspended for a while.
         next_hop = self._next_hop(forward.to_controller)
         is_local = forward.to_controller == self._replica.config.controller.id
-        driver.flush(
-            0.0
-            if is_local or next_hop is None
-            else next_hop.compute_link_timeout_s(FORWARD_TIMEOUT_S)
-        )
+        driver.flush(0.0 if is_local or next_hop is None else next_hop.compute_link_timeout_s(FORWARD_TIMEOUT_S))
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
     async def _execute_or_relay(
@@ -220,25 +207,19 @@ class WriteForwarder:
                 del self._active_request_counts[driver]
         return reply
 
-    async def _relay(
-        self, forward: sync_pb2.Forward, caller: Caller, reply: sync_pb2.ForwardReply
-    ) -> bytes:
+    async def _relay(self, forward: sync_pb2.Forward, caller: Caller, reply: sync_pb2.ForwardReply) -> bytes:
         """Relays a peer's write to the next hop.
 
         A routing failure is reported in a dedicated reply field, because a status code alone could also come from a
         master-of-record that has started to execute the write.
         """
         try:
-            return await self.forward(
-                forward.to_controller, forward.method, forward.request, caller
-            )
+            return await self.forward(forward.to_controller, forward.method, forward.request, caller)
         except NoRoute as error:
             reply.unroutable_at = error.unroutable_at
             raise
 
-    async def _admit(
-        self, driver: SessionDriver, forward: sync_pb2.Forward, caller: Caller
-    ) -> None:
+    async def _admit(self, driver: SessionDriver, forward: sync_pb2.Forward, caller: Caller) -> None:
         """Raises `ServiceError` if too many writes are in flight, or if the peer's identity claims are invalid.
 
         Invalid claims are audited, because they indicate a faulty or compromised peer.
@@ -252,9 +233,7 @@ class WriteForwarder:
             await self._local.audit_denial(forward.method[:MAX_METHOD_LENGTH], peer, error)
             raise error
 
-    def _validate_claims(
-        self, driver: SessionDriver, forward: sync_pb2.Forward
-    ) -> ServiceError | None:
+    def _validate_claims(self, driver: SessionDriver, forward: sync_pb2.Forward) -> ServiceError | None:
         """Validates the principal and route that a peer claims for a write. Returns an error, or None if valid.
 
         Authorization depends on these claims. A child may forward writes only for itself and its descendants, and only
@@ -268,14 +247,11 @@ class WriteForwarder:
                 "PRINCIPAL_MALFORMED",
                 f"{peer} forwarded a write with an invalid principal or group list",
             )
-        route_domains = [
-            authority_table.find_domain_served_by(controller) for controller in forward.via
-        ]
+        route_domains = [authority_table.find_domain_served_by(controller) for controller in forward.via]
         is_valid = 0 < len(forward.via) <= MAX_HOPS and forward.via[-1] == peer
         if driver.is_child:
             is_valid = is_valid and all(
-                domain is not None and authority_table.is_within(domain, peer_domain)
-                for domain in route_domains
+                domain is not None and authority_table.is_within(domain, peer_domain) for domain in route_domains
             )
         if not is_valid:
             return ServiceError(
@@ -287,16 +263,10 @@ class WriteForwarder:
             )
         issuer, first_hop = forward.issued_by, route_domains[0] or ""
         for domain in filter(None, (issuer, *route_domains)):
-            if message := lockout_message(
-                self._replica.state, self._replica.identity.domain, domain
-            ):
-                return ServiceError(
-                    grpc.StatusCode.PERMISSION_DENIED, "FORWARD_UNAUTHORIZED", message
-                )
+            if message := lockout_message(self._replica.state, self._replica.identity.domain, domain):
+                return ServiceError(grpc.StatusCode.PERMISSION_DENIED, "FORWARD_UNAUTHORIZED", message)
         is_unauthenticated = not issuer and self._replica.config.tls is not None
-        if driver.is_child and (
-            is_unauthenticated or (issuer and not authority_table.is_within(issuer, first_hop))
-        ):
+        if driver.is_child and (is_unauthenticated or (issuer and not authority_table.is_within(issuer, first_hop))):
             issuer_name = f"domain {issuer[:MAX_ID_LENGTH]}" if issuer else "no domain"
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
@@ -336,8 +306,7 @@ def _outcome_unknown_error(controller: str) -> ServiceError:
     return ServiceError(
         grpc.StatusCode.UNAVAILABLE,
         "OUTCOME_UNKNOWN",
-        f"the write was forwarded to {controller}, but no response was received; retry with the same "
-        "request_id",
+        f"the write was forwarded to {controller}, but no response was received; retry with the same request_id",
         {"master_of_record": controller},
         retry_after_ms=1000,
     )

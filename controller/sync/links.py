@@ -14,11 +14,7 @@ from itertools import pairwise
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.connectivity.peer_links import (
-    InSyncPeriod,
-    append_period,
-    known_until_s,
-)
+from controller.fleet.connectivity.peer_links import InSyncPeriod, append_period, known_until_s
 from controller.replica.blobs import BlobStore
 from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
@@ -139,15 +135,11 @@ class Links:
 
     def on_session_opened(self, driver: SessionDriver, role: PeerRole) -> None:
         """Registers a new session. An existing parent session stays active until the new one is established."""
-        has_parent_session = (
-            self.parent is not None and self.parent.session.phase is SyncPhase.SYNCING
-        )
+        has_parent_session = self.parent is not None and self.parent.session.phase is SyncPhase.SYNCING
         if role is PeerRole.PARENT and not has_parent_session:
             self.parent = driver
 
-    def on_session_closed(
-        self, driver: SessionDriver, message: str, next_attempt_ms: int | None = None
-    ) -> None:
+    def on_session_closed(self, driver: SessionDriver, message: str, next_attempt_ms: int | None = None) -> None:
         """Unregisters a closed session. Forwarded writes that were pending on it fail with an unknown outcome."""
         if self.parent is driver:
             self.parent = None
@@ -221,28 +213,20 @@ class Links:
             positions = {stream: vector[stream] for stream in streams if stream in vector}
             driver.forward_acknowledgement(domain, positions)
 
-    def _close_replaced_session(
-        self, previous_driver: SessionDriver, driver: SessionDriver
-    ) -> None:
+    def _close_replaced_session(self, previous_driver: SessionDriver, driver: SessionDriver) -> None:
         """Closes a child's previous session.
 
         If the child is only switching certificates, the previous session gets a grace period, so that the child can
         drain its forwarded writes and close the session itself.
         """
-        reason, message = (
-            sync_pb2.GOODBYE_REASON_REPLACED,
-            "replaced by a newer session from the same peer",
-        )
+        reason, message = (sync_pb2.GOODBYE_REASON_REPLACED, "replaced by a newer session from the same peer")
         if previous_driver.certificate == driver.certificate:
             previous_driver.close(reason, message)
         else:
             driver.inherit_in_sync_period(previous_driver)
             loop = asyncio.get_running_loop()
             loop.call_later(
-                previous_driver.compute_link_timeout_s(DRAIN_TIMEOUT_S),
-                previous_driver.close,
-                reason,
-                message,
+                previous_driver.compute_link_timeout_s(DRAIN_TIMEOUT_S), previous_driver.close, reason, message
             )
 
     async def wait_until_drained(self, driver: SessionDriver) -> None:
@@ -253,17 +237,13 @@ class Links:
             if not self._forwarder.is_busy(driver):
                 return
 
-    def on_acknowledgement(
-        self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
-    ) -> None:
+    def on_acknowledgement(self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Records an acknowledgement from the parent, and forwards it to the children."""
         if driver is not self.parent:
             return
         spawn(self._propagate_acknowledgement(domain, positions), on_failure=None)
 
-    async def _propagate_acknowledgement(
-        self, domain: str, positions: Mapping[StreamId, int]
-    ) -> None:
+    async def _propagate_acknowledgement(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Records and forwards an acknowledgement. Children that connect later receive it when their session starts."""
         await self._replica.durability.advance(domain, positions)
         positions_by_child: dict[SessionDriver, dict[StreamId, int]] = {}
@@ -316,11 +296,7 @@ class Links:
     def get_active_sessions(self) -> dict[str, SessionDriver]:
         """Returns the established sessions, keyed by peer ID."""
         drivers = [*self.children.values(), *([self.parent] if self.parent is not None else [])]
-        return {
-            driver.session.peer: driver
-            for driver in drivers
-            if driver.session.phase is SyncPhase.SYNCING
-        }
+        return {driver.session.peer: driver for driver in drivers if driver.session.phase is SyncPhase.SYNCING}
 
     def find_active_session(self, peer: str) -> SessionDriver | None:
         """Returns the established session with a peer, or None."""
@@ -351,9 +327,7 @@ class Links:
     def get_latest_clock_ms(self) -> int | None:
         """Returns the maximum of the local and connected peers' clocks, or None if no peer has reported its time."""
         clocks_ms = [
-            clock_ms
-            for driver in self.get_active_sessions().values()
-            if (clock_ms := driver.peer_clock_ms) is not None
+            clock_ms for driver in self.get_active_sessions().values() if (clock_ms := driver.peer_clock_ms) is not None
         ]
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
@@ -440,12 +414,7 @@ class Links:
         return self._history.get(controller, _PeerHistory()).last_in_sync_ms
 
     def _build_peer_view(
-        self,
-        controller: str,
-        domain: str,
-        role: PeerRole,
-        driver: SessionDriver | None,
-        address: str,
+        self, controller: str, domain: str, role: PeerRole, driver: SessionDriver | None, address: str
     ) -> PeerView:
         history = self._history.get(controller, _PeerHistory())
         session = self._last_session.get(controller)
@@ -509,11 +478,7 @@ class Links:
         Returns None if that peer is disconnected or still catching up.
         """
         driver = self._next_hop(controller)
-        return (
-            driver.in_sync_period.since_s
-            if driver is not None and driver.in_sync_period is not None
-            else None
-        )
+        return driver.in_sync_period.since_s if driver is not None and driver.in_sync_period is not None else None
 
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         """Returns the monotonic time up to which all changes from the direction of `controller` have been received.

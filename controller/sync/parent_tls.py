@@ -30,7 +30,5 @@ def build_parent_tls(replica: Replica, credentials: Credentials) -> ClientTls:
         if ca and ca not in own_cas and trust.fact.domain != credentials.identity.domain:
             with suppress(CertificateRejected):
                 chain = (ca, *resolve_issuer_chain(replica.state, ca, own_cas))
-                credentials.pins.learn(
-                    get_ca_refs(verify_ca_chain(chain, credentials.roots, utc_now()))
-                )
+                credentials.pins.learn(get_ca_refs(verify_ca_chain(chain, credentials.roots, utc_now())))
     return ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))

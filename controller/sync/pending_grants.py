@@ -15,13 +15,7 @@ from controller.fleet.attention.signals import RejectedGrant, UnknownToParent
 from controller.replica.replica import Replica
 from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
-from federation.sync.grants import (
-    Grant,
-    GrantRejected,
-    admission_blocker,
-    lost_incarnation,
-    verify_grant,
-)
+from federation.sync.grants import Grant, GrantRejected, admission_blocker, lost_incarnation, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
 from souverix.trust.durable_files import write_durably
 from souverix.v1.authority_pb2 import AuthorityRecord
@@ -65,11 +59,7 @@ def check_grant_received(state: FederationState, domain: str, parent: str) -> li
 def find_lost_children(replica: Replica) -> list[AuthorityRecord]:
     """Returns the children that are missing after a restore but that, according to peers, joined after the backup."""
     own_domain = replica.config.controller.domain
-    return [
-        member
-        for member in replica.membership_copies.find_lost_members()
-        if member.parent == own_domain
-    ]
+    return [member for member in replica.membership_copies.find_lost_members() if member.parent == own_domain]
 
 
 class PendingGrants:
@@ -86,9 +76,7 @@ class PendingGrants:
         """Loads the stored grants, and deletes any that are no longer pending. Call this after log replay."""
         for path in await asyncio.to_thread(list, self._directory.glob("*")):
             try:
-                grant = self.verify(
-                    SignedGrant.FromString(await asyncio.to_thread(path.read_bytes))
-                )
+                grant = self.verify(SignedGrant.FromString(await asyncio.to_thread(path.read_bytes)))
             except (DecodeError, GrantRejected):
                 await asyncio.to_thread(path.unlink)
             else:
@@ -97,11 +85,7 @@ class PendingGrants:
     def pending(self) -> dict[str, Grant]:
         """Returns the grants that an administrator can currently admit, keyed by controller ID."""
         state = self._replica.state
-        return {
-            name: grant
-            for name, grant in self._grants.items()
-            if not admission_blocker(state, grant)
-        }
+        return {name: grant for name, grant in self._grants.items() if not admission_blocker(state, grant)}
 
     def verify(self, signed_grant: SignedGrant) -> Grant:
         """Verifies an untrusted grant and returns it. Raises `GrantRejected` if it is invalid or inadmissible."""
@@ -129,13 +113,8 @@ class PendingGrants:
         if existing is None or _count_events(grant) > _count_events(existing):
             await asyncio.to_thread(self._store, grant)
             self._grants[grant.controller] = grant
-            _log.warning(
-                "an unknown child controller presented a membership grant",
-                extra={"peer": grant.controller},
-            )
-        if (
-            incarnation := lost_incarnation(self._replica.state, grant)
-        ) >= self._replica.incarnation:
+            _log.warning("an unknown child controller presented a membership grant", extra={"peer": grant.controller})
+        if (incarnation := lost_incarnation(self._replica.state, grant)) >= self._replica.incarnation:
             await self._replica.handle_log_rollback(incarnation, grant.controller)
 
     def _store(self, grant: Grant) -> None:

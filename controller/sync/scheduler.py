@@ -97,9 +97,7 @@ class SessionScheduler:
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         domains: Iterable[str] = self._by_domain
         if not applied_commit.authority_changed:
-            children = find_affected_children(
-                self._state.authority, applied_commit.streams, self._by_domain
-            )
+            children = find_affected_children(self._state.authority, applied_commit.streams, self._by_domain)
             domains = ["", *sorted(children)]
         for domain in domains:
             for session in self._by_domain.get(domain, ()):
@@ -128,8 +126,6 @@ def find_affected_children(
         children = [domain for domain in path if domain in child_domains]
         # Children receive the streams of their ancestors too, except for audit and local streams.
         if not children and stream.lane in MERGED_LANES:
-            children = [
-                domain for domain in tree.get_branch(stream.domain) if domain in child_domains
-            ]
+            children = [domain for domain in tree.get_branch(stream.domain) if domain in child_domains]
         affected.update(children)
     return affected

@@ -76,9 +76,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         self._drivers: set[SessionDriver] = set()
 
     async def Connect(  # noqa: N802 gRPC method name
-        self,
-        request_iterator: AsyncIterator[sync_pb2.ConnectRequest],
-        context: Any,
+        self, request_iterator: AsyncIterator[sync_pb2.ConnectRequest], context: Any
     ) -> AsyncIterator[sync_pb2.ConnectResponse]:
         """Runs one session with a child."""
         try:
@@ -122,12 +120,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         )
         client = get_current_client()
         driver = SessionDriver(
-            self._replica,
-            journal,
-            session,
-            self._links,
-            context.peer(),
-            client.fingerprint if client else "",
+            self._replica, journal, session, self._links, context.peer(), client.fingerprint if client else ""
         )
         driver.downstream = downstream
         self._drivers.add(driver)
@@ -186,10 +179,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         return {identity.name: identity.domain}
 
     async def _run(
-        self,
-        driver: SessionDriver,
-        frames: AsyncIterator[sync_pb2.Frame],
-        replay_limit: ReplayLimiter,
+        self, driver: SessionDriver, frames: AsyncIterator[sync_pb2.Frame], replay_limit: ReplayLimiter
     ) -> None:
         """Runs the session, and then releases its resources."""
         try:
@@ -205,9 +195,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         try:
             await asyncio.Event().wait()
         finally:
-            self._close_sessions(
-                sync_pb2.GOODBYE_REASON_NOT_LEADER, "this replica is no longer the leader"
-            )
+            self._close_sessions(sync_pb2.GOODBYE_REASON_NOT_LEADER, "this replica is no longer the leader")
 
     async def stop(self) -> None:
         """Closes all sessions at shutdown."""

@@ -5,12 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from controller.fleet.connectivity.schedule import (
-    DEFAULT_FREQUENCY_S,
-    MAX_INTERVAL_S,
-    OVERDUE_INTERVALS,
-    grace_s,
-)
+from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, MAX_INTERVAL_S, OVERDUE_INTERVALS, grace_s
 from controller.replica.replica import Replica
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import authority_pb2

@@ -38,9 +38,7 @@ class ParentPayloadClient:
         self._parent = parent
         self._tls = partial(tls_to_parent, replica)
 
-    async def fetch(
-        self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS
-    ) -> PayloadChunks:
+    async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> PayloadChunks:
         """Streams a payload from `offset`, subject to the link's `limits`. Raises `PayloadError`."""
         self._check_may_connect()
         chunks = download(await self.addresses(), self._tls, digest, offset, limits)
@@ -76,10 +74,7 @@ class ParentPayloadClient:
                         if len(responses) == 1 and not timeout.expired():
                             wait_s = RESPONSE_GRACE_S + 4 * (time.monotonic() - started_s)
                             timeout.reschedule(asyncio.get_running_loop().time() + wait_s)
-                        has_response, has_more_routes = (
-                            True,
-                            dialer.record_rejection(connection.route),
-                        )
+                        has_response, has_more_routes = (True, dialer.record_rejection(connection.route))
                 except grpc.aio.AioRpcError as error:
                     if not has_response:
                         errors.append(f"{address}: {error.details()}")
@@ -98,8 +93,7 @@ class ParentPayloadClient:
     def _check_may_connect(self) -> None:
         if get_effective_sync_strategy(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
             raise PayloadUnavailable(
-                "cannot fetch payloads from the parent in manual sync mode; upload the payload to "
-                "this controller"
+                "cannot fetch payloads from the parent in manual sync mode; upload the payload to this controller"
             )
 
     async def addresses(self) -> list[str]:

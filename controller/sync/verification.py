@@ -30,12 +30,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.state_diff import SectionDiff, iter_listing
 from federation.sync.verification import DigestHistory, PeerVerification, get_section, is_compared
 from souverix.internal.v1 import bundle_pb2, sync_pb2
-from souverix.internal.v1.verification_pb2 import (
-    ListState,
-    StateListing,
-    StateReport,
-    StoredVerification,
-)
+from souverix.internal.v1.verification_pb2 import ListState, StateListing, StateReport, StoredVerification
 from souverix.v1 import verification_pb2
 
 #: Maximum number of differences that are reported.
@@ -123,9 +118,7 @@ class StateVerifier:
         is_parent = parent is not None and parent.controller == peer
         return "" if is_parent else max(self._replica.state.keys.list_generations(peer), default="")
 
-    def describe(
-        self, peer: str, is_visible: Callable[[str], bool]
-    ) -> verification_pb2.StateVerification | None:
+    def describe(self, peer: str, is_visible: Callable[[str], bool]) -> verification_pb2.StateVerification | None:
         """Returns a controller's verification status, or None if it is not a peer or is a revoked child."""
         if (scope := self._find_scope(peer)) is None:
             return None
@@ -257,9 +250,7 @@ class StateVerifier:
         self._bundle_builders[peer] = DiffBuilder(scope.state, verification, create_ms)
         self._on_change(peer)
 
-    async def on_bundle_listings(
-        self, manifest: bundle_pb2.Manifest, pages: Sequence[StateListing]
-    ) -> None:
+    async def on_bundle_listings(self, manifest: bundle_pb2.Manifest, pages: Sequence[StateListing]) -> None:
         """Compares the listings that follow a bundle's report. Raises `InvalidWrite` if one is malformed."""
         if pages and (builder := self._bundle_builders.get(manifest.exporter)) is not None:
             for page in pages:
@@ -283,22 +274,16 @@ class StateVerifier:
         try:
             while builder.pending:
                 section, diff = next(iter(builder.pending.items()))
-                request = ListState(
-                    domain=section.domain, lane=f"LANE_{section.lane.name}", page=diff.next_page
-                )
+                request = ListState(domain=section.domain, lane=f"LANE_{section.lane.name}", page=diff.next_page)
                 driver.send(sync_pb2.Frame(list_state=request))
-                async with asyncio.timeout(
-                    driver.compute_link_timeout_s(PAGE_TIMEOUT_S, PAGE_BYTES)
-                ):
+                async with asyncio.timeout(driver.compute_link_timeout_s(PAGE_TIMEOUT_S, PAGE_BYTES)):
                     page = await pages.get()
                     while (get_section(page), page.page) != (section, request.page):
                         page = await pages.get()  # That page was for a cancelled comparison.
                 await builder.add(page)
                 yield builder
         except TimeoutError:
-            message = (
-                f"{peer} did not list its resources; check the link with `souverixctl get peers`"
-            )
+            message = f"{peer} did not list its resources; check the link with `souverixctl get peers`"
             raise ServiceError(grpc.StatusCode.ABORTED, "STATE_DIFF_INTERRUPTED", message) from None
         finally:
             del self._received_pages[driver]

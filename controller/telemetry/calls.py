@@ -23,9 +23,7 @@ class CallTelemetry:
         """Counts a rejected RPC. There are only a few dozen reasons, so cardinality is low."""
         self._rejections(1, reason)
 
-    def instrument(
-        self, method: str, inner_handler: Callable[..., Any], *, spanned: bool = True
-    ) -> Callable[..., Any]:
+    def instrument(self, method: str, inner_handler: Callable[..., Any], *, spanned: bool = True) -> Callable[..., Any]:
         """Wraps a handler to record its RPCs. Pass `spanned=False` for streams that can last for days.
 
         If telemetry is disabled, the handler is returned unchanged to avoid any overhead.
@@ -39,9 +37,7 @@ class CallTelemetry:
             span = NO_SPAN
             if spanned:
                 parent = extract_trace_context(context.invocation_metadata())
-                span = self._telemetry.span(
-                    name, kind="SERVER", parent=parent, attributes=attributes
-                )
+                span = self._telemetry.span(name, kind="SERVER", parent=parent, attributes=attributes)
             start_s = time.monotonic()
             with span:
                 try:

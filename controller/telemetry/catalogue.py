@@ -11,23 +11,7 @@ from souverix.telemetry.port import Metric
 #: A gauge, its value, and its attribute values in declaration order.
 GaugeValue = tuple[Metric, float, *tuple[str, ...]]
 
-DURATION_BUCKETS_S = (
-    0.0005,
-    0.001,
-    0.002,
-    0.005,
-    0.01,
-    0.02,
-    0.05,
-    0.1,
-    0.2,
-    0.5,
-    1.0,
-    2.0,
-    5.0,
-    10.0,
-    30.0,
-)
+DURATION_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 SIZE_BUCKETS_BYTES = (512.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0)
 COUNT_BUCKETS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0)
 
@@ -40,11 +24,7 @@ RPC_DURATION = Metric(
     DURATION_BUCKETS_S,
 )
 RPC_REJECTIONS = Metric(
-    "souverix.rpc.rejections",
-    "counter",
-    "{call}",
-    "Number of rejected RPCs, by reason",
-    ("error.type",),
+    "souverix.rpc.rejections", "counter", "{call}", "Number of rejected RPCs, by reason", ("error.type",)
 )
 COMMIT_DURATION = Metric(
     "souverix.log.commit.duration",
@@ -54,11 +34,7 @@ COMMIT_DURATION = Metric(
     buckets=DURATION_BUCKETS_S,
 )
 COMMIT_SIZE = Metric(
-    "souverix.log.commit.size",
-    "histogram",
-    "By",
-    "Size of event log commits",
-    buckets=SIZE_BUCKETS_BYTES,
+    "souverix.log.commit.size", "histogram", "By", "Size of event log commits", buckets=SIZE_BUCKETS_BYTES
 )
 COMMIT_REQUESTS = Metric(
     "souverix.log.commit.requests",
@@ -67,15 +43,8 @@ COMMIT_REQUESTS = Metric(
     "Number of requests batched into each commit",
     buckets=COUNT_BUCKETS,
 )
-LOG_COMMITS = Metric(
-    "souverix.log.commits", "gauge", "{commit}", "Number of commits in the event log"
-)
-LOG_AGE = Metric(
-    "souverix.log.age",
-    "gauge",
-    "s",
-    "Time since this replica was last up to date with the event log",
-)
+LOG_COMMITS = Metric("souverix.log.commits", "gauge", "{commit}", "Number of commits in the event log")
+LOG_AGE = Metric("souverix.log.age", "gauge", "s", "Time since this replica was last up to date with the event log")
 LOG_STORE_SIZE = Metric(
     "souverix.log.store.size",
     "gauge",
@@ -83,17 +52,10 @@ LOG_STORE_SIZE = Metric(
     "Used and free space in the event log's database file, which stores recent commits",
     ("souverix.log.store.state",),
 )
-LOG_ARCHIVE_SIZE = Metric(
-    "souverix.log.archive.size", "gauge", "By", "Disk space used by the event log archive"
-)
-LOG_UNARCHIVED = Metric(
-    "souverix.log.unarchived", "gauge", "{commit}", "Number of commits not yet archived"
-)
+LOG_ARCHIVE_SIZE = Metric("souverix.log.archive.size", "gauge", "By", "Disk space used by the event log archive")
+LOG_UNARCHIVED = Metric("souverix.log.unarchived", "gauge", "{commit}", "Number of commits not yet archived")
 DISK_FREE = Metric(
-    "souverix.disk.free",
-    "gauge",
-    "By",
-    "Free space on the controller's data disk; 0 if the disk is not writable",
+    "souverix.disk.free", "gauge", "By", "Free space on the controller's data disk; 0 if the disk is not writable"
 )
 BACKUP_AGE = Metric(
     "souverix.backup.age",
@@ -108,16 +70,10 @@ RECONCILE_ERRORS = Metric(
     "Number of failed reconcile attempts; failures are logged and retried",
     ("souverix.reconciler",),
 )
-QUEUE_DEPTH = Metric(
-    "souverix.log.queue.depth", "gauge", "{request}", "Number of requests waiting to be committed"
-)
+QUEUE_DEPTH = Metric("souverix.log.queue.depth", "gauge", "{request}", "Number of requests waiting to be committed")
 STREAMS = Metric("souverix.streams", "gauge", "{stream}", "Number of known event streams")
 SYNC_SESSIONS = Metric(
-    "souverix.sync.sessions",
-    "gauge",
-    "{session}",
-    "Number of open sync sessions",
-    ("souverix.peer",),
+    "souverix.sync.sessions", "gauge", "{session}", "Number of open sync sessions", ("souverix.peer",)
 )
 SYNC_NEXT = Metric(
     "souverix.sync.next",
@@ -140,9 +96,7 @@ SYNC_MISMATCHED_DOMAINS = Metric(
     "Number of domains whose state differed from a peer's at the last comparison; absent until they have been compared",
     ("souverix.peer",),
 )
-SYNC_DEBT = Metric(
-    "souverix.sync.debt", "gauge", "s", "Replication lag of a peer", ("souverix.peer",)
-)
+SYNC_DEBT = Metric("souverix.sync.debt", "gauge", "s", "Replication lag of a peer", ("souverix.peer",))
 SYNC_BACKLOG = Metric(
     "souverix.sync.backlog",
     "gauge",
@@ -150,9 +104,7 @@ SYNC_BACKLOG = Metric(
     "Number of events that a peer has not acknowledged, by kind",
     ("souverix.peer", "souverix.backlog.kind"),
 )
-NODE_LINKS = Metric(
-    "souverix.node.links", "gauge", "{link}", "Number of agents connected to this replica"
-)
+NODE_LINKS = Metric("souverix.node.links", "gauge", "{link}", "Number of agents connected to this replica")
 NODE_MODES = Metric(
     "souverix.node.count",
     "gauge",
@@ -192,8 +144,7 @@ VULNERABILITY_UNKNOWN_NODES = Metric(
     "souverix.vulnerability.unknown_nodes",
     "gauge",
     "{node}",
-    "Number of nodes that cannot be fully assessed because an SBOM or feed is missing; absent "
-    "without an advisory feed",
+    "Number of nodes that cannot be fully assessed because an SBOM or feed is missing; absent without an advisory feed",
     (),
 )
 ROLLOUT_NODES = Metric(
@@ -225,19 +176,11 @@ RECEIVER_DELAY = Metric(
     ("souverix.receiver",),
 )
 CONFLICTS_OPEN = Metric(
-    "souverix.conflicts.open",
-    "gauge",
-    "{conflict}",
-    "Number of replicated records with an unresolved conflict",
+    "souverix.conflicts.open", "gauge", "{conflict}", "Number of replicated records with an unresolved conflict"
 )
-LEADERSHIP = Metric(
-    "souverix.leadership.held", "gauge", "{lease}", "1 if this replica is the leader, otherwise 0"
-)
+LEADERSHIP = Metric("souverix.leadership.held", "gauge", "{lease}", "1 if this replica is the leader, otherwise 0")
 FENCING_TOKEN = Metric(
-    "souverix.leadership.fencing_token",
-    "gauge",
-    "{token}",
-    "The leader's fencing token; 0 on a standby replica",
+    "souverix.leadership.fencing_token", "gauge", "{token}", "The leader's fencing token; 0 on a standby replica"
 )
 REPLICA_UP = Metric(
     "souverix.replica.up",
@@ -246,9 +189,7 @@ REPLICA_UP = Metric(
     "1 if the replica is up, otherwise 0; absent while etcd is unreachable",
     ("souverix.replica",),
 )
-LOOP_LAG = Metric(
-    "souverix.event_loop.lag", "gauge", "s", "Longest event loop delay in the last minute"
-)
+LOOP_LAG = Metric("souverix.event_loop.lag", "gauge", "s", "Longest event loop delay in the last minute")
 CERTIFICATE_REMAINING = Metric(
     "souverix.certificate.remaining",
     "gauge",

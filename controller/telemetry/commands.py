@@ -34,9 +34,7 @@ class CommandTraces:
 
     def record_result(self, target: DeliveryTarget, result: nodelink_pb2.CommandResult) -> None:
         """Records the result returned by a node."""
-        extra_attributes = {
-            "souverix.delivery.state": _TERMINAL_STATE_NAMES.get(result.state, str(result.state))
-        }
+        extra_attributes = {"souverix.delivery.state": _TERMINAL_STATE_NAMES.get(result.state, str(result.state))}
         self._record("command.answer", "CONSUMER", target, result.traceparent, extra_attributes)
 
     def on_commit(self, applied_commit: AppliedCommit) -> None:
@@ -49,9 +47,7 @@ class CommandTraces:
             delivery = key.read(self._state) if traceparent else None
             if delivery is not None and delivery.state in _TERMINAL_STATE_NAMES:
                 target = DeliveryTarget(key.domain, command_id, node)
-                extra_attributes = {
-                    "souverix.delivery.state": _TERMINAL_STATE_NAMES[delivery.state]
-                }
+                extra_attributes = {"souverix.delivery.state": _TERMINAL_STATE_NAMES[delivery.state]}
                 self._record("command.outcome", "INTERNAL", target, traceparent, extra_attributes)
 
     def _get_own_traceparent(self, domain: str, command_id: str) -> str:
@@ -62,12 +58,7 @@ class CommandTraces:
         return command.traceparent
 
     def _record(
-        self,
-        name: str,
-        kind: SpanKind,
-        target: DeliveryTarget,
-        traceparent: str,
-        extra_attributes: Attributes,
+        self, name: str, kind: SpanKind, target: DeliveryTarget, traceparent: str, extra_attributes: Attributes
     ) -> str:
         """Records a span in the command's trace, if there is one, and returns the context for the next span."""
         parent = parse(traceparent)

@@ -23,9 +23,7 @@ class CommitTelemetry:
         self._size = telemetry.instrument(catalogue.COMMIT_SIZE)
         self._requests = telemetry.instrument(catalogue.COMMIT_REQUESTS)
 
-    def append(
-        self, requests: int, size_bytes: int, traces: Iterable[str]
-    ) -> AbstractContextManager[object]:
+    def append(self, requests: int, size_bytes: int, traces: Iterable[str]) -> AbstractContextManager[object]:
         """Returns a context manager that measures a log append.
 
         `traces` yields the requests' trace contexts, and is consumed only if telemetry is enabled.
@@ -39,9 +37,7 @@ class CommitTelemetry:
         links = list(islice(filter(None, traces), MAX_LINKS + 1))
         attributes = {"souverix.commit.requests": request_count, "souverix.commit.size": size_bytes}
         span = (
-            self._telemetry.span(
-                "log.append", parent=links[0], links=links[1:], attributes=attributes
-            )
+            self._telemetry.span("log.append", parent=links[0], links=links[1:], attributes=attributes)
             if links
             else NO_SPAN
         )

@@ -73,10 +73,7 @@ async def collect_on_heap_growth() -> None:
             baseline_blocks = sys.getallocatedblocks()
             _log.info(
                 "ran a full garbage collection",
-                extra={
-                    "freed_objects": freed_objects,
-                    "seconds": round(time.monotonic() - start_s, 3),
-                },
+                extra={"freed_objects": freed_objects, "seconds": round(time.monotonic() - start_s, 3)},
             )
 
 
@@ -96,9 +93,7 @@ class GcTuner:
             gc.set_threshold(*BULK_THRESHOLDS)
         else:
             self._restore_timer.cancel()
-        self._restore_timer = asyncio.get_running_loop().call_later(
-            BULK_DURATION_S, self._restore_thresholds
-        )
+        self._restore_timer = asyncio.get_running_loop().call_later(BULK_DURATION_S, self._restore_thresholds)
 
     def _restore_thresholds(self) -> None:
         self._restore_timer = None

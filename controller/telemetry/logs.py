@@ -9,10 +9,7 @@ from datetime import UTC, datetime
 
 from souverix.telemetry.context import log_fields
 
-_STANDARD_FIELDS = frozenset(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {
-    "message",
-    "taskName",
-}
+_STANDARD_FIELDS = frozenset(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {"message", "taskName"}
 
 
 class JsonFormatter(logging.Formatter):

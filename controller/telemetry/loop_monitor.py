@@ -72,11 +72,7 @@ class LoopMonitor:
         self.max_lag_s = peaks[0][1]
 
     def _probe(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        loop_thread: int,
-        stall_s: float,
-        stopped: threading.Event,
+        self, loop: asyncio.AbstractEventLoop, loop_thread: int, stall_s: float, stopped: threading.Event
     ) -> None:
         answered = threading.Event()
         while True:

@@ -24,9 +24,7 @@ class SessionTrace:
         self._root_context = ""
         self._span = NO_SPAN
         self._phase = SyncPhase.CLOSED
-        self._ingest_spans = TokenBucket(
-            MAX_INGEST_SPANS_PER_S, MAX_INGEST_SPANS_PER_S, time.monotonic()
-        )
+        self._ingest_spans = TokenBucket(MAX_INGEST_SPANS_PER_S, MAX_INGEST_SPANS_PER_S, time.monotonic())
 
     def update_phase(self, session: SyncSession) -> None:
         """Starts a new span if the session's phase has changed."""
@@ -36,9 +34,7 @@ class SessionTrace:
         if session.phase is not SyncPhase.CLOSED:
             self._phase = session.phase
             self._span = self._telemetry.span(
-                f"sync.{session.phase.value}",
-                parent=self._root_context,
-                attributes={"souverix.peer": session.peer},
+                f"sync.{session.phase.value}", parent=self._root_context, attributes={"souverix.peer": session.peer}
             )
             self._root_context = self._root_context or self._span.context
 

@@ -65,20 +65,14 @@ def protect(
         wall_ms: The current time, which makes a new alias harder to predict.
     """
     origin, sequence = dot
-    own = [
-        each
-        for each in (*known, *context)
-        if each.origin == origin or _is_alias_of(each.origin, origin)
-    ]
+    own = [each for each in (*known, *context) if each.origin == origin or _is_alias_of(each.origin, origin)]
     claimed = {each.origin for each in own if each.sequence >= sequence}
     aliases = {each.origin for each in own} - {origin} - claimed
     if not (claimed or aliases):
         return context
     nonce = hashlib.sha256(repr((dot, known, wall_ms)).encode()).hexdigest()[:_NONCE_DIGITS]
     new_alias = Origin(origin.controller, _get_prefix(origin) + nonce)
-    sequences = {
-        cited: min(last, sequence - 1) if cited in claimed else last for cited, last in context
-    }
+    sequences = {cited: min(last, sequence - 1) if cited in claimed else last for cited, last in context}
     for value in values:
         # The new write shares its alias with such a value, so a claim must not reach the value's own dot.
         if value.origin == origin and not supersedes(context, value):

@@ -53,7 +53,5 @@ def meet(left: CausalContext, right: CausalContext) -> CausalContext:
     """Returns the intersection of two contexts, that is, the events that both writers had seen."""
     right_sequences = dict(right)
     return tuple(
-        Dot(origin, min(sequence, right_sequences[origin]))
-        for origin, sequence in left
-        if origin in right_sequences
+        Dot(origin, min(sequence, right_sequences[origin])) for origin, sequence in left if origin in right_sequences
     )

@@ -42,9 +42,7 @@ EPOCH_BYTES = 8
 PRUNED_EVENT = b""
 
 _UNKNOWN_DIGEST = bytes(DIGEST_BYTES)
-_PLACEHOLDER_TAG = event_pb2.Event(pruned_digest=_UNKNOWN_DIGEST).SerializeToString()[
-    :-DIGEST_BYTES
-]
+_PLACEHOLDER_TAG = event_pb2.Event(pruned_digest=_UNKNOWN_DIGEST).SerializeToString()[:-DIGEST_BYTES]
 _PLACEHOLDER_BYTES = len(_PLACEHOLDER_TAG) + DIGEST_BYTES
 
 #: Lanes that can be pruned. The control and audit lanes are kept in full, as proof of permissions and actions.
@@ -80,12 +78,7 @@ CHAIN_START_CACHE_SIZE = 16_384
 def chain_start(stream: StreamId) -> bytes:
     """Returns the stream's initial 32-byte chain hash, h_0."""
     digest = hashlib.sha256(CHAIN_TAG)
-    for part in (
-        stream.domain,
-        stream.origin.controller,
-        stream.origin.incarnation,
-        str(int(stream.lane)),
-    ):
+    for part in (stream.domain, stream.origin.controller, stream.origin.incarnation, str(int(stream.lane))):
         encoded = part.encode()
         digest.update(len(encoded).to_bytes(4, "big"))
         digest.update(encoded)
@@ -137,9 +130,7 @@ def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
     return digest + epoch
 
 
-def hash_run_prefix(
-    previous_hash: bytes, events: Sequence[bytes], run_seal: event_pb2.Seal
-) -> bytes:
+def hash_run_prefix(previous_hash: bytes, events: Sequence[bytes], run_seal: event_pb2.Seal) -> bytes:
     """Returns the chain hash after the first `events` of a run. Inside a collapsed run, only its epoch is known."""
     if not any(events) and (epoch := get_epoch(run_seal.chain_hash)):
         return _UNKNOWN_DIGEST + epoch
@@ -167,9 +158,7 @@ def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
 
 def can_join(earlier: event_pb2.Seal, later: event_pb2.Seal) -> bool:
     """Returns whether two consecutive runs have the same key and epoch, so that the later seal can cover both."""
-    return earlier.key_id == later.key_id and get_epoch(earlier.chain_hash) == get_epoch(
-        later.chain_hash
-    )
+    return earlier.key_id == later.key_id and get_epoch(earlier.chain_hash) == get_epoch(later.chain_hash)
 
 
 def seal_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:

@@ -33,9 +33,7 @@ STREAM_ID_CACHE_SIZE: Final = 16_384
 VALIDATION_CACHE_SIZE: Final = 65_536
 
 
-def _placeholder_aspect(
-    name: str, lane: stream_pb2.Lane, retention: aspect_pb2.Retention
-) -> Aspect:
+def _placeholder_aspect(name: str, lane: stream_pb2.Lane, retention: aspect_pb2.Retention) -> Aspect:
     options = aspect_pb2.AspectOptions(
         lane=lane,
         backlog=aspect_pb2.BACKLOG_KIND_MESSAGE,
@@ -52,21 +50,15 @@ def _placeholder_aspect(
 UNKNOWN_ASPECTS: Final = {
     aspect.lane: aspect
     for aspect in (
-        _placeholder_aspect(
-            "unknown_control", stream_pb2.LANE_CONTROL, aspect_pb2.RETENTION_UNSPECIFIED
-        ),
+        _placeholder_aspect("unknown_control", stream_pb2.LANE_CONTROL, aspect_pb2.RETENTION_UNSPECIFIED),
         _placeholder_aspect("unknown_state", stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE),
-        _placeholder_aspect(
-            "unknown_telemetry", stream_pb2.LANE_TELEMETRY, aspect_pb2.RETENTION_REPORTS
-        ),
+        _placeholder_aspect("unknown_telemetry", stream_pb2.LANE_TELEMETRY, aspect_pb2.RETENTION_REPORTS),
         _placeholder_aspect("unknown_local", stream_pb2.LANE_LOCAL, aspect_pb2.RETENTION_REPORTS),
     )
 }
 
 #: All aspects by name, in event.proto order, followed by `UNKNOWN_ASPECTS`.
-ASPECTS: Final[dict[str, Aspect]] = {
-    str(aspect): aspect for aspect in (*DECLARED, *UNKNOWN_ASPECTS.values())
-}
+ASPECTS: Final[dict[str, Aspect]] = {str(aspect): aspect for aspect in (*DECLARED, *UNKNOWN_ASPECTS.values())}
 
 #: Aspects whose conflicts follow the domain's conflict strategy.
 STRATEGY_ASPECTS: Final = frozenset(
@@ -175,19 +167,11 @@ class EventDecoder:
         try:
             event = _parse(raw)
         except DecodeError as error:
-            raise InvalidWrite(
-                f"event {sequence} of {stream} is not a valid Event message"
-            ) from error
+            raise InvalidWrite(f"event {sequence} of {stream} is not a valid Event message") from error
         aspect = get_event_aspect(stream, event)
-        return (
-            None
-            if aspect is None
-            else self._build_write(stream.origin, sequence, event, aspect, raw)
-        )
+        return None if aspect is None else self._build_write(stream.origin, sequence, event, aspect, raw)
 
-    def decode_run(
-        self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
-    ) -> list[Write | None]:
+    def decode_run(self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]) -> list[Write | None]:
         """Like `decode`, but decodes a whole run in one pass, which is three times faster per event."""
         first_sequence = run.first_sequence
         if len(events) < MIN_BATCH_DECODE_EVENTS:
@@ -215,17 +199,11 @@ class EventDecoder:
         writes: list[Write | None] = []
         term: Term = ()
         term_list: list[int] = []
-        for sequence, event, encoded_event in zip(
-            count(first_sequence), parsed_events, events, strict=False
-        ):
+        for sequence, event, encoded_event in zip(count(first_sequence), parsed_events, events, strict=False):
             aspect = lane_aspects.get(event.WhichOneof("body"))
             if aspect is None or not can_use_fast_path or (has_context and event.context):
                 aspect = get_event_aspect(stream, event)
-                writes.append(
-                    self._build_write(origin, sequence, event, aspect, encoded_event)
-                    if aspect
-                    else None
-                )
+                writes.append(self._build_write(origin, sequence, event, aspect, encoded_event) if aspect else None)
                 continue
             if event.term != term_list:
                 term_list = event.term[:]
@@ -237,9 +215,7 @@ class EventDecoder:
                 event.stamp,
                 event.subject,
                 aspect,
-                (_new(Dot, (origin, own_previous_sequence)),)
-                if own_previous_sequence
-                else EMPTY_CONTEXT,
+                (_new(Dot, (origin, own_previous_sequence)),) if own_previous_sequence else EMPTY_CONTEXT,
                 term,
                 event.request_id if has_request else "",
                 event.principal,
@@ -251,9 +227,7 @@ class EventDecoder:
             writes.append(_new(Write, fields))
         return writes
 
-    def decode_stored(
-        self, origin: Origin, sequence: int, raw: bytes, lane: int = 0
-    ) -> Write | None:
+    def decode_stored(self, origin: Origin, sequence: int, raw: bytes, lane: int = 0) -> Write | None:
         """Like `decode`, for an event that was already applied. `lane` is needed only for an unknown event type."""
         event = _parse(raw)
         name = event.WhichOneof("body")
@@ -268,9 +242,7 @@ class EventDecoder:
             interned = self._origins[name] = Origin(*name)
         return interned
 
-    def _build_write(
-        self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: Aspect, raw: bytes
-    ) -> Write:
+    def _build_write(self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: Aspect, raw: bytes) -> Write:
         other_dots, own_previous_sequence, resolves = event.context, event.own_seen, event.resolves
         context = self._decode_dots(other_dots) if other_dots else EMPTY_CONTEXT
         if own_previous_sequence:
@@ -291,7 +263,7 @@ class EventDecoder:
                 self._decode_dots(resolves) if resolves else EMPTY_CONTEXT,
                 raw,
                 event.request_digest,
-            ),
+            )
         )
 
     def _decode_dots(self, messages: Any) -> CausalContext:
@@ -308,9 +280,7 @@ class EventDecoder:
 
 def aspect_by_name(name: str) -> Aspect:
     """Looks up an aspect by name. An unknown name, such as one from a later release, gets an inert placeholder."""
-    return ASPECTS.get(name) or _placeholder_aspect(
-        name, stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE
-    )
+    return ASPECTS.get(name) or _placeholder_aspect(name, stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE)
 
 
 def get_event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
@@ -325,9 +295,7 @@ def get_event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
         return UNKNOWN_ASPECTS.get(stream.lane) if event.subject else None
     aspect = ASPECTS[name]
     if aspect.lane is not stream.lane:
-        raise InvalidWrite(
-            f"aspect {aspect} belongs in lane {aspect.lane.name}, not {stream.lane.name}"
-        )
+        raise InvalidWrite(f"aspect {aspect} belongs in lane {aspect.lane.name}, not {stream.lane.name}")
     return aspect
 
 
@@ -382,9 +350,7 @@ def encode_event(
     return b"".join((prefix, BODY_TAGS[aspect], _encode_varint(len(value)), value))
 
 
-def with_context(
-    raw: bytes, origin: Origin, context: CausalContext, resolves: CausalContext
-) -> bytes:
+def with_context(raw: bytes, origin: Origin, context: CausalContext, resolves: CausalContext) -> bytes:
     """Re-encodes an event for a new origin, replacing its causal context and its `resolves` list."""
     event = _parse(raw)
     del event.context[:]
@@ -402,9 +368,7 @@ def with_audit_timestamp(write: Write, audit_stamp: int) -> Write:
     """
     encoded_event = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
     if hash(write.raw) in _valid_events:
-        _remember_valid(
-            hash(encoded_event)
-        )  # The body is unchanged, so it needs no second validation.
+        _remember_valid(hash(encoded_event))  # The body is unchanged, so it needs no second validation.
     return write._replace(raw=encoded_event)
 
 
@@ -455,9 +419,7 @@ def _build_stream_id(domain: str, controller: str, incarnation: str, lane_number
     if lane is None:
         raise InvalidWrite(f"invalid stream ID: unknown lane {lane_number}")
     if not domain or not controller or not is_valid_incarnation(incarnation):
-        raise InvalidWrite(
-            "invalid stream ID: domain and controller are required, and incarnation must be well formed"
-        )
+        raise InvalidWrite("invalid stream ID: domain and controller are required, and incarnation must be well formed")
     return StreamId(domain, Origin(controller, incarnation), lane)
 
 
@@ -468,6 +430,4 @@ def context_from_messages(dots: Iterable[event_pb2.Dot]) -> CausalContext:
 
 def dot_to_message(dot: Dot) -> event_pb2.Dot:
     """Converts a dot to its protobuf message."""
-    return event_pb2.Dot(
-        controller=dot.origin.controller, incarnation=dot.origin.incarnation, sequence=dot.sequence
-    )
+    return event_pb2.Dot(controller=dot.origin.controller, incarnation=dot.origin.incarnation, sequence=dot.sequence)

@@ -124,10 +124,7 @@ class Key(NamedTuple, Generic[B]):
         """Like `read`, but raises `NotFound` if there is no value."""
         value = self.read(reader)
         if value is None:
-            raise NotFound(
-                f"{self.aspect} of {self.subject} not found in domain {self.domain}",
-                subject=self.subject,
-            )
+            raise NotFound(f"{self.aspect} of {self.subject} not found in domain {self.domain}", subject=self.subject)
         return value
 
 

@@ -100,9 +100,7 @@ def is_valid_timestamp(time: Any) -> bool:
 def is_valid_duration(duration: Any) -> bool:
     """Returns whether a Duration's seconds and nanos are in range and have the same sign."""
     seconds, nanos = duration.seconds, duration.nanos
-    return bool(
-        abs(seconds) <= MAX_DURATION_SECONDS and abs(nanos) <= MAX_NANOS and seconds * nanos >= 0
-    )
+    return bool(abs(seconds) <= MAX_DURATION_SECONDS and abs(nanos) <= MAX_NANOS and seconds * nanos >= 0)
 
 
 #: Validators for the message types that are checked as a whole, by type name.
@@ -128,9 +126,7 @@ def build_field_sanitizer(field: FieldDescriptor) -> _Sanitizer | None:
         # Most timestamps are unset, and reading an unset message is slow.
         return lambda message: message.HasField(name) and _sanitize_field(name, is_valid, message)
     if is_valid is not None:
-        return functools.partial(
-            _sanitize_list if field.is_repeated else _sanitize_field, name, is_valid
-        )
+        return functools.partial(_sanitize_list if field.is_repeated else _sanitize_field, name, is_valid)
     if message_type is None:
         return None
     if message_type.GetOptions().map_entry:
@@ -150,9 +146,7 @@ def _build_field_validator(field: FieldDescriptor) -> Callable[[Any], bool] | No
         return _VALIDATORS.get(field.message_type.full_name)
     if field.enum_type is not None:
         defined_values = frozenset(field.enum_type.values_by_number)
-        return (
-            defined_values if field.enum_type.name in _INFORMATIONAL_ENUMS else range(MAX_ENUM + 1)
-        ).__contains__
+        return (defined_values if field.enum_type.name in _INFORMATIONAL_ENUMS else range(MAX_ENUM + 1)).__contains__
     if field.type not in (FieldDescriptor.TYPE_DOUBLE, FieldDescriptor.TYPE_FLOAT):
         return None
     # Operators may set an infinite limit on a measurement.

@@ -97,9 +97,7 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
     Returns `siblings` itself if the write is a duplicate or is already superseded.
     """
     if write.aspect.grow_only:
-        return (
-            siblings if write.dot in (sibling.dot for sibling in siblings) else (*siblings, write)
-        )
+        return siblings if write.dot in (sibling.dot for sibling in siblings) else (*siblings, write)
     origin, sequence, context = write.origin, write.sequence, write.context
     if len(siblings) == len(context) == 1:
         # Fast path: the write directly follows the only current value, which has no alias and cannot cite the write.
@@ -110,10 +108,7 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
             and current_write.sequence < sequence
             and (
                 not current_context
-                or (
-                    len(current_context) == 1
-                    and current_context[0].sequence < current_write.sequence
-                )
+                or (len(current_context) == 1 and current_context[0].sequence < current_write.sequence)
             )
         ):
             return (write,)
@@ -134,15 +129,9 @@ def context_after(siblings: Siblings) -> CausalContext:
         return ()
     if len(siblings) == 1:
         [current_write] = siblings
-        origin, sequence, context = (
-            current_write.origin,
-            current_write.sequence,
-            current_write.context,
-        )
+        origin, sequence, context = (current_write.origin, current_write.sequence, current_write.context)
         # Fast path: when one origin made all the writes, its latest sequence number covers the earlier ones.
-        if not context or (
-            len(context) == 1 and context[0].origin == origin and context[0].sequence <= sequence
-        ):
+        if not context or (len(context) == 1 and context[0].origin == origin and context[0].sequence <= sequence):
             return (as_dot((origin, sequence)),)
     return join((sibling.context, sibling.dot) for sibling in siblings)
 
@@ -178,9 +167,7 @@ def conflicting_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
     if len(siblings) < 2 or not key.aspect.contested:
         return ()
     ranked_writes = sorted(
-        siblings,
-        key=lambda candidate: (*rank(key, candidate), candidate.origin, candidate.sequence),
-        reverse=True,
+        siblings, key=lambda candidate: (*rank(key, candidate), candidate.origin, candidate.sequence), reverse=True
     )
     seen_requests: set[tuple[str, str, bytes]] = set()
     writes = []
@@ -204,9 +191,7 @@ def compute_etag(siblings: Siblings, winner: Write) -> str:
     digest = hashlib.sha256()
     for dot in sorted(write.dot for write in siblings):
         digest.update(f"{dot.origin.controller}/{dot.origin.incarnation}/{dot.sequence}\n".encode())
-    digest.update(
-        f"={winner.origin.controller}/{winner.origin.incarnation}/{winner.sequence}".encode()
-    )
+    digest.update(f"={winner.origin.controller}/{winner.origin.incarnation}/{winner.sequence}".encode())
     return digest.hexdigest()[:20]
 
 

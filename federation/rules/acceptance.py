@@ -45,9 +45,7 @@ GRANTING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.cor
 
 #: The subset of `GRANTING_ASPECTS` that target a specific controller. The writer must be upstream of that controller.
 BATCH_DECISION_ASPECTS = frozenset(
-    aspect
-    for aspect in DECLARED
-    if aspect.options.core.writer == aspect_pb2.WRITER_ABOVE_CONTROLLER
+    aspect for aspect in DECLARED if aspect.options.core.writer == aspect_pb2.WRITER_ABOVE_CONTROLLER
 )
 
 #: Aspects that wait for their authority term. Other writes do not wait, because a restore or revocation may have
@@ -65,21 +63,11 @@ MAX_TERM_STEP = 1 << 20
 
 #: Reasons that leave a run pending. Any other reason quarantines it.
 PENDING_REASONS = frozenset(
-    {
-        KEY_UNKNOWN,
-        ROOT_UNKNOWN,
-        "DOMAIN_UNKNOWN",
-        "TERM_UNKNOWN",
-        KEY_NOT_VALID,
-        "DECISION_AHEAD",
-        CONTEXT_UNKNOWN,
-    }
+    {KEY_UNKNOWN, ROOT_UNKNOWN, "DOMAIN_UNKNOWN", "TERM_UNKNOWN", KEY_NOT_VALID, "DECISION_AHEAD", CONTEXT_UNKNOWN}
 )
 
 
-def adopt_genesis(
-    write: Write | None, stream: StreamId, keys: KeyRing, table: AuthorityTable
-) -> bool:
+def adopt_genesis(write: Write | None, stream: StreamId, keys: KeyRing, table: AuthorityTable) -> bool:
     """Installs the root domain's key and authority record if `write` is a valid genesis event.
 
     Returns whether they were installed.
@@ -94,9 +82,7 @@ def adopt_genesis(
     return True
 
 
-def is_genesis_run(
-    stream: StreamId, seal: event_pb2.Seal, first_write: Write | None, keys: KeyRing
-) -> bool:
+def is_genesis_run(stream: StreamId, seal: event_pb2.Seal, first_write: Write | None, keys: KeyRing) -> bool:
     """Returns whether a run starts with a valid genesis, and is signed with the key that this genesis grants."""
     genesis = read_valid_genesis(first_write, stream, keys)
     message = seal_message(stream, seal.sequence, seal.chain_hash)
@@ -107,26 +93,21 @@ def is_genesis_run(
     )
 
 
-def read_valid_genesis(
-    write: Write | None, stream: StreamId, keys: KeyRing
-) -> facts_pb2.Genesis | None:
+def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> facts_pb2.Genesis | None:
     """Returns the genesis in `write` if the root key has signed it for this stream, or else None."""
     if write is None or write.aspect != GENESIS:
         return None
     genesis: facts_pb2.Genesis = write.body()
     is_valid = (
         (genesis.domain, genesis.key.controller) == (stream.domain, stream.origin.controller)
-        and get_generation(stream.origin.incarnation)
-        == (genesis.key.first_incarnation or FIRST_INCARNATION)
+        and get_generation(stream.origin.incarnation) == (genesis.key.first_incarnation or FIRST_INCARNATION)
         and (write.sequence == 1 or bool(genesis.key.replaced_key_ids))
         and keys.roots.is_genesis_valid(genesis)
     )
     return genesis if is_valid else None
 
 
-def _is_root_replacement(
-    stream: StreamId, write: Write | None, keys: KeyRing, table: AuthorityTable
-) -> bool:
+def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, table: AuthorityTable) -> bool:
     """Returns whether the root controller is revoking its earlier key generations (`writes.root_replacement`)."""
     if write is None or write.aspect != STREAM_SEALED:
         return False
@@ -171,9 +152,7 @@ def check_run(
         if _is_root_replacement(stream, first_write, keys, table):
             # These positions may be what makes the domain's declaration valid.
             parent = keys.find_domain(controller) or ""
-        if not parent or not _is_within_any(
-            table, parent, keys.find_domains_of_key(controller, seal.key_id)
-        ):
+        if not parent or not _is_within_any(table, parent, keys.find_domains_of_key(controller, seal.key_id)):
             return "DOMAIN_UNKNOWN"
         domain = parent
     return keys.check_entitlement(stream, domain, seal.sequence, seal.key_id, table)
@@ -194,9 +173,7 @@ def _get_declared_parent(stream: StreamId, first_write: Write | None) -> str:
     return record.parent if record.domain == stream.domain else ""
 
 
-def check_event(
-    stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable
-) -> str:
+def check_event(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable) -> str:
     """Checks one event in a valid run. Returns a rejection reason, or an empty string if the event can be applied.
 
     The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `seal` is
@@ -225,9 +202,7 @@ def check_event(
     return "DOMAIN_UNKNOWN" if table.get_path(stream.domain) is None else ""
 
 
-def check_granting_write(
-    stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable
-) -> str:
+def check_granting_write(stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable) -> str:
     """Checks that an event's writer is permitted to write it. Returns a rejection reason, or an empty string.
 
     Args:
@@ -239,9 +214,7 @@ def check_granting_write(
     if _is_root_replacement(stream, write, keys, table):
         return ""
     author = stream.origin.controller
-    if stream.domain in keys.list_granted_domains(author) and not _is_root_ca_write(
-        stream, write, table
-    ):
+    if stream.domain in keys.list_granted_domains(author) and not _is_root_ca_write(stream, write, table):
         return "SELF_GRANT"
     body = write.body()
     if body.domain != stream.domain:
@@ -260,9 +233,7 @@ def check_granting_write(
             return "NOT_ABOVE_ORIGIN"
         if write.aspect == RUN_DECISION and not _is_valid_decision(body):
             return "DECISION_INVALID"
-        if write.aspect == STREAM_SEALED and (
-            body.positions_only or not is_valid_incarnation(body.incarnation)
-        ):
+        if write.aspect == STREAM_SEALED and (body.positions_only or not is_valid_incarnation(body.incarnation)):
             return "DECISION_INVALID"
     return COUNTER_TOO_HIGH if _is_fast_forward(write, keys, table) else ""
 
@@ -281,14 +252,10 @@ def _is_fast_forward(write: Write, keys: KeyRing, table: AuthorityTable) -> bool
 
 def _is_root_ca_write(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
     """Returns whether the write sets the root domain's CA, for which there is no upstream controller."""
-    return write.aspect == CERTIFICATE_AUTHORITY and table.get_path(stream.domain) == (
-        stream.domain,
-    )
+    return write.aspect == CERTIFICATE_AUTHORITY and table.get_path(stream.domain) == (stream.domain,)
 
 
-def _is_upstream(
-    author: str, controller: str, domain: str, keys: KeyRing, table: AuthorityTable
-) -> bool:
+def _is_upstream(author: str, controller: str, domain: str, keys: KeyRing, table: AuthorityTable) -> bool:
     """Returns whether `author` is strictly upstream of `controller` on the path to `domain`.
 
     This is false if `controller` has a key grant in the author's domain or one of its ancestors. Such grants always
@@ -297,10 +264,7 @@ def _is_upstream(
     controller_domains = keys.list_granted_domains(controller)
     return any(
         table.is_within(domain, author_domain)
-        and not any(
-            table.is_within(author_domain, controller_domain)
-            for controller_domain in controller_domains
-        )
+        and not any(table.is_within(author_domain, controller_domain) for controller_domain in controller_domains)
         for author_domain in keys.list_granted_domains(author)
     )
 
@@ -308,15 +272,12 @@ def _is_upstream(
 def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     return (
         body.lane in LANES
-        and body.decision
-        in (controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD)
+        and body.decision in (controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD)
         and 0 < body.first_sequence <= body.last_sequence
     )
 
 
-def _check_key_retirement(
-    stream: StreamId, body: facts_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing
-) -> str:
+def _check_key_retirement(stream: StreamId, body: facts_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing) -> str:
     """Checks that a key is retired by its own controller, with a key that replaces it. Returns a reason if not."""
     is_valid = (body.controller, body.domain) == (stream.origin.controller, stream.domain) and len(
         body.stream_digests
@@ -338,9 +299,7 @@ def _check_root_succession(
     return rejection.value if rejection is not None else ""
 
 
-def _check_timestamp_cap(
-    stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable
-) -> str:
+def _check_timestamp_cap(stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable) -> str:
     """Checks a timestamp cap. Returns a rejection reason, or an empty string if it is valid.
 
     Only the origin and its upstream controllers may cap the origin's timestamps. Otherwise, any controller could use
@@ -354,9 +313,7 @@ def _check_timestamp_cap(
     capped_domains = keys.list_granted_domains(record.controller)
     if not capped_domains:
         return "KEY_UNKNOWN"
-    if not any(
-        _is_within_any(table, domain, author_domains - {domain}) for domain in capped_domains
-    ):
+    if not any(_is_within_any(table, domain, author_domains - {domain}) for domain in capped_domains):
         return "NOT_ABOVE_ORIGIN"
     return ""
 

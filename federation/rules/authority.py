@@ -153,9 +153,7 @@ class AuthorityTable:
 
     def observe_term(self, record: authority_pb2.AuthorityRecord) -> None:
         """Updates the domain's highest known term from `record`, which need not be the active record."""
-        self.highest_terms[record.domain] = max(
-            self.highest_terms.get(record.domain, 0), record.term
-        )
+        self.highest_terms[record.domain] = max(self.highest_terms.get(record.domain, 0), record.term)
 
     def is_term_known(self, domain: str, term: Term) -> bool:
         """Returns whether this controller has received the authority records that `term` refers to.
@@ -165,9 +163,7 @@ class AuthorityTable:
         """
         if term <= self.get_term(domain):
             return True
-        return term <= tuple(
-            self.highest_terms[ancestor] for ancestor in self.get_path(domain) or ()
-        )
+        return term <= tuple(self.highest_terms[ancestor] for ancestor in self.get_path(domain) or ())
 
     def get_path(self, domain: str) -> tuple[str, ...] | None:
         """Returns the domain IDs from the root down to `domain`, or None if part of the path is unknown."""
@@ -211,12 +207,8 @@ class AuthorityTable:
         cached = self._controllers.get(domain)
         if cached is not None:
             return cached
-        records = (
-            self.get_record(ancestor) for ancestor in reversed(self.get_path(domain) or (domain,))
-        )
-        controllers = tuple(
-            record.controller for record in records if record is not None and record.controller
-        )
+        records = (self.get_record(ancestor) for ancestor in reversed(self.get_path(domain) or (domain,)))
+        controllers = tuple(record.controller for record in records if record is not None and record.controller)
         self._controllers[domain] = controllers
         return controllers
 
@@ -242,9 +234,7 @@ class AuthorityTable:
             return write.term
         if not self.is_term_known(domain, write.term):
             return ()
-        is_by_master_of_record = (
-            not write.unconfirmed and write.origin.controller == record.master_of_record
-        )
+        is_by_master_of_record = not write.unconfirmed and write.origin.controller == record.master_of_record
         if not (is_by_master_of_record or write.beside_master):
             return write.term
         tenure_start_term = tuple(record.since)
@@ -299,23 +289,15 @@ class AuthorityTable:
         """Returns the domain that a controller serves, or None if the controller is unknown."""
         if not self._domain_by_controller:
             records = [*self.records.values(), *self.retired.values()]
-            self._domain_by_controller = {
-                record.controller: record.domain for record in reversed(records)
-            }
+            self._domain_by_controller = {record.controller: record.domain for record in reversed(records)}
         return self._domain_by_controller.get(controller)
 
     def is_master_of_record(self, controller: str, domain: str) -> bool:
         """Returns whether `controller` is the domain's master-of-record and no transfer is pending."""
         record = self.records.get(domain)
-        return (
-            record is not None
-            and record.master_of_record == controller
-            and record.next_master in ("", controller)
-        )
+        return record is not None and record.master_of_record == controller and record.next_master in ("", controller)
 
-    def decide_write(
-        self, controller: str, own_domain: str, domain: str, *, link_up: bool
-    ) -> WriteDecision:
+    def decide_write(self, controller: str, own_domain: str, domain: str, *, link_up: bool) -> WriteDecision:
         """Decides whether a desired-state write is executed locally or forwarded to the master-of-record.
 
         Args:
@@ -330,9 +312,7 @@ class AuthorityTable:
             WrongState: If the domain is retired or its authority is being transferred.
         """
         if domain in self.retired:
-            raise WrongState(
-                f"domain {domain} is retired and no longer accepts writes", domain=domain
-            )
+            raise WrongState(f"domain {domain} is retired and no longer accepts writes", domain=domain)
         record = self.records.get(domain)
         if record is None:
             raise AuthorityError(

@@ -55,9 +55,7 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
             first_sequence=run.first_sequence,
             last_sequence=run.seal.sequence,
             size_bytes=sum(map(len, run.events)),
-            discarded=any(
-                decision.discards and decision.chain_hash == chain_hash for decision in decisions
-            ),
+            discarded=any(decision.discards and decision.chain_hash == chain_hash for decision in decisions),
         )
 
     def discard(self, stream: StreamId, chain_hash: bytes) -> None:
@@ -74,9 +72,7 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
         runs = [
             run
             for run in self[stream].values()
-            if run.reason == KEY_SUPERSEDED
-            and run.last_sequence <= last_sequence
-            and not run.discarded
+            if run.reason == KEY_SUPERSEDED and run.last_sequence <= last_sequence and not run.discarded
         ]
         for run in runs:
             run.discarded = True

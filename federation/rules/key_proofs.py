@@ -69,11 +69,7 @@ def sign_endorsement(endorsement: KeyEndorsement, signer: Signer) -> None:
 def collect_endorsements(ring: KeyRing, key: KeyName) -> list[KeyEndorsement]:
     """Returns the chain of signatures that certifies `key`, newest first, up to `MAX_ENDORSEMENTS`."""
     chain: dict[KeyName, KeyEndorsement] = {}
-    while (
-        len(chain) < MAX_ENDORSEMENTS
-        and key not in chain
-        and (endorsement := ring.endorsement(*key))
-    ):
+    while len(chain) < MAX_ENDORSEMENTS and key not in chain and (endorsement := ring.endorsement(*key)):
         chain[key] = endorsement
         key = _signer_key_name(endorsement)
     return list(chain.values())

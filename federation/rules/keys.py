@@ -16,12 +16,7 @@ from typing import NamedTuple
 
 from federation.events.chain import Verifier, compute_key_id, seal_message
 from federation.events.identifiers import LANES, Origin, StreamId
-from federation.events.incarnations import (
-    FIRST_INCARNATION,
-    get_generation,
-    is_reachable,
-    is_valid_generation,
-)
+from federation.events.incarnations import FIRST_INCARNATION, get_generation, is_reachable, is_valid_generation
 from federation.rules.authority import AuthorityTable
 from federation.rules.root_succession import RootChain
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -60,10 +55,7 @@ class KeyRing:
     """
 
     def __init__(
-        self,
-        verifier: Verifier,
-        root_key: bytes,
-        root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
+        self, verifier: Verifier, root_key: bytes, root_chain: Sequence[signing_key_pb2.RootSuccession] = ()
     ) -> None:
         self.verifier = verifier
         #: Verifies the genesis.
@@ -97,24 +89,18 @@ class KeyRing:
         grants, scope = self._grants.setdefault(key, {}), (grant.domain, grant.first_incarnation)
         # Duplicate grants can follow a restore of their writer. Merge them regardless of arrival order.
         earlier = grants.get(scope, grant)
-        merged = grants[scope] = copy(
-            max(grant, earlier, key=lambda each: each.endorsement.signature)
-        )
+        merged = grants[scope] = copy(max(grant, earlier, key=lambda each: each.endorsement.signature))
         merged.replaced_key_ids[:] = sorted({*grant.replaced_key_ids, *earlier.replaced_key_ids})
         self._domains[controller] = self.list_granted_domains(controller) | {grant.domain}
         if generation := grant.first_incarnation:
-            self._generations[controller] = frozenset(
-                (generation, *self.list_generations(controller))
-            )
+            self._generations[controller] = frozenset((generation, *self.list_generations(controller)))
             self._restricted_controllers.add(controller)
         self._entitlements.clear()
 
     def retire(self, record: facts_pb2.KeyRetirement) -> None:
         """Limits a key to its final positions. Further records only raise them, so their order does not matter."""
         by_domain = self._retirements.setdefault((record.controller, record.key_id), {})
-        time_ms, ends, incarnations = by_domain.get(record.domain) or _Retirement(
-            record.time_ms, {}, {}
-        )
+        time_ms, ends, incarnations = by_domain.get(record.domain) or _Retirement(record.time_ms, {}, {})
         recorded_ends = incarnations.setdefault(record.incarnation, {})
         for digest, sequence in zip(record.stream_digests, record.last_sequences, strict=False):
             recorded_ends[digest] = max(sequence, recorded_ends.get(digest, 0))
@@ -169,9 +155,7 @@ class KeyRing:
 
     def find_domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
         """Returns the domains in which a controller's key is authorized to sign."""
-        return frozenset(
-            entitlement.domain for entitlement in self.entitlements(controller, key_id)
-        )
+        return frozenset(entitlement.domain for entitlement in self.entitlements(controller, key_id))
 
     def has_key(self, controller: str, key_id: str) -> bool:
         """Returns whether the key ring contains the controller's key."""
@@ -196,9 +180,7 @@ class KeyRing:
     def find_replaced_keys(self, controller: str, domain: str, key_id: str) -> set[str]:
         """Returns the IDs of the keys that the grant of `key_id` allows it to retire."""
         grants = self._grants.get((controller, key_id), {}).values()
-        return {
-            each for grant in grants if grant.domain == domain for each in grant.replaced_key_ids
-        } - {key_id}
+        return {each for grant in grants if grant.domain == domain for each in grant.replaced_key_ids} - {key_id}
 
     def is_retired(self, controller: str, domain: str, key_id: str) -> bool:
         """Returns whether the controller of `domain` has recorded the final positions of this key."""
@@ -209,9 +191,7 @@ class KeyRing:
         retirement = self._retirements.get((controller, key_id), {}).get(domain)
         return sorted(retirement.incarnations) if retirement else []
 
-    def exceeds_latest_retirement(
-        self, stream: StreamId, domain: str, sequence: int, key_id: str
-    ) -> bool:
+    def exceeds_latest_retirement(self, stream: StreamId, domain: str, sequence: int, key_id: str) -> bool:
         """Returns whether the last incarnation that has retired a key in `domain` left out an event."""
         retirement = self._retirements.get((stream.origin.controller, key_id), {}).get(domain)
         if retirement is None:
@@ -233,12 +213,7 @@ class KeyRing:
         """Returns whether the controller of `domain` was revoked after this key was introduced."""
         entitlements = self.entitlements(controller, key_id)
         first_incarnation = max(
-            (
-                entitlement.first_incarnation
-                for entitlement in entitlements
-                if entitlement.domain == domain
-            ),
-            default="",
+            (entitlement.first_incarnation for entitlement in entitlements if entitlement.domain == domain), default=""
         )
         return any(
             first_incarnation <= incarnation and table.is_within(domain, revoked_domain)
@@ -252,9 +227,7 @@ class KeyRing:
             if is_entitled and not self.is_revoked(controller, domain, key_id, table):
                 yield controller, public_key
 
-    def endorsement(
-        self, controller: str, domain: str, key_id: str
-    ) -> facts_pb2.KeyEndorsement | None:
+    def endorsement(self, controller: str, domain: str, key_id: str) -> facts_pb2.KeyEndorsement | None:
         """Returns the signature that certifies a key for `domain`, or None. A controller's first key has none."""
         for record in self._grants.get((controller, key_id), {}).values():
             if record.domain == domain and record.HasField("endorsement"):
@@ -270,18 +243,11 @@ class KeyRing:
         key = (controller, key_id)
         cached = self._entitlements.get(key)
         if cached is None:
-            cached = self._entitlements[key] = tuple(
-                map(Entitlement._make, sorted(self._grants.get(key, ())))
-            )
+            cached = self._entitlements[key] = tuple(map(Entitlement._make, sorted(self._grants.get(key, ()))))
         return cached
 
     def check_entitlement(
-        self,
-        stream: StreamId,
-        domain: str,
-        last_sequence: int,
-        key_id: str,
-        table: AuthorityTable,
+        self, stream: StreamId, domain: str, last_sequence: int, key_id: str, table: AuthorityTable
     ) -> str:
         """Checks that a known key may sign a stream up to the event `last_sequence`.
 
@@ -290,9 +256,7 @@ class KeyRing:
         """
         controller, incarnation = stream.origin
         entitlements = self.entitlements(controller, key_id)
-        in_scope = [
-            candidate for candidate in entitlements if table.is_within(domain, candidate.domain)
-        ]
+        in_scope = [candidate for candidate in entitlements if table.is_within(domain, candidate.domain)]
         if not in_scope:
             return OUT_OF_SCOPE
         if controller not in self._restricted_controllers:
@@ -318,8 +282,7 @@ class KeyRing:
         """Returns whether the key was retired before event `sequence` of the stream."""
         retirements = self._retirements.get((stream.origin.controller, key_id), {})
         return any(
-            table.is_within(domain, served_domain)
-            and sequence > retirement.ends.get(compute_stream_digest(stream), 0)
+            table.is_within(domain, served_domain) and sequence > retirement.ends.get(compute_stream_digest(stream), 0)
             for served_domain, retirement in retirements.items()
         )
 
@@ -332,9 +295,7 @@ class KeyRing:
         return self.verifier.verify(key, message, seal.signature)
 
 
-def index_stream_ends(
-    controller: str, ends: Iterable[facts_pb2.StreamEnd]
-) -> dict[StreamId, facts_pb2.StreamEnd]:
+def index_stream_ends(controller: str, ends: Iterable[facts_pb2.StreamEnd]) -> dict[StreamId, facts_pb2.StreamEnd]:
     """Indexes stream ends by stream ID, keeping the lowest of any duplicates and skipping unknown lanes."""
     ends_by_stream: dict[StreamId, facts_pb2.StreamEnd] = {}
     for end in ends:

@@ -59,9 +59,7 @@ class _Revocation(NamedTuple):
     deferred: facts_pb2.StreamSealed | None
 
     def covers(self, stream: StreamId, is_within: IsWithin) -> bool:
-        return stream.origin.incarnation <= self.incarnation and is_within(
-            stream.domain, self.domain
-        )
+        return stream.origin.incarnation <= self.incarnation and is_within(stream.domain, self.domain)
 
 
 @dataclass(slots=True)
@@ -83,10 +81,7 @@ class KnownInvalidations:
         return (
             other.contradicted <= self.contradicted
             and other.truncations <= self.truncations
-            and all(
-                bodies <= self.records.get(aspect, set())
-                for aspect, bodies in other.records.items()
-            )
+            and all(bodies <= self.records.get(aspect, set()) for aspect, bodies in other.records.items())
         )
 
     def bodies(self, aspect: Aspect) -> Iterator[Any]:
@@ -114,9 +109,7 @@ class StreamRestrictions:
             if stream.domain == record.domain:
                 key = record.incarnation, stream
                 self._separate_ends[key] = min(
-                    end,
-                    self._separate_ends.get(key, end),
-                    key=lambda each: (each.last_sequence, each.chain_hash),
+                    end, self._separate_ends.get(key, end), key=lambda each: (each.last_sequence, each.chain_hash)
                 )
 
     def add_revocation(self, record: facts_pb2.StreamSealed) -> None:
@@ -125,8 +118,7 @@ class StreamRestrictions:
             record.domain,
             record.incarnation,
             record.known_generation
-            if is_valid_generation(record.known_generation)
-            and record.known_generation < record.incarnation
+            if is_valid_generation(record.known_generation) and record.known_generation < record.incarnation
             else get_generation(record.incarnation),
             index_stream_ends(record.controller, record.streams),
             record if record.deferred_by else None,
@@ -161,9 +153,7 @@ class StreamRestrictions:
         The local lane is exempt: a revocation's author cannot list those streams, so it would void all their events.
         """
         return stream.lane is not Lane.LOCAL and (
-            stream.origin.controller in self._revocations
-            or stream in self._decisions
-            or stream in self._contradicted
+            stream.origin.controller in self._revocations or stream in self._decisions or stream in self._contradicted
         )
 
     def limit(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:
@@ -184,14 +174,8 @@ class StreamRestrictions:
         for revocation in revocations:
             if revocation.deferred is not None or not revocation.covers(stream, is_within):
                 continue
-            end = revocation.positions.get(stream) or self._separate_ends.get(
-                (revocation.incarnation, stream)
-            )
-            limit = (
-                StreamLimit(end.last_sequence, end.chain_hash)
-                if end is not None
-                else StreamLimit(0, b"")
-            )
+            end = revocation.positions.get(stream) or self._separate_ends.get((revocation.incarnation, stream))
+            limit = StreamLimit(end.last_sequence, end.chain_hash) if end is not None else StreamLimit(0, b"")
             lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
         return lowest_limit
 
@@ -261,14 +245,10 @@ class StreamRestrictions:
         """Returns the decisions for a stream. Discards are listed first because they take precedence."""
         stream_decisions = self._decisions.get(stream)
         return (
-            sorted(stream_decisions, key=lambda decision: (not decision.discards, decision))
-            if stream_decisions
-            else []
+            sorted(stream_decisions, key=lambda decision: (not decision.discards, decision)) if stream_decisions else []
         )
 
 
 def decision_stream(decision: facts_pb2.UnappliedBatchDecision) -> StreamId:
     """Returns the stream to which a decision applies. Raises `ValueError` for an unknown lane."""
-    return StreamId(
-        decision.domain, Origin(decision.controller, decision.incarnation), Lane(decision.lane)
-    )
+    return StreamId(decision.domain, Origin(decision.controller, decision.incarnation), Lane(decision.lane))

@@ -166,10 +166,7 @@ class RootChain:
     """
 
     def __init__(
-        self,
-        verifier: Verifier,
-        root_key: bytes,
-        configured_chain: Sequence[signing_key_pb2.RootSuccession] = (),
+        self, verifier: Verifier, root_key: bytes, configured_chain: Sequence[signing_key_pb2.RootSuccession] = ()
     ) -> None:
         check_chain(verifier, configured_chain)
         if configured_chain and root_key not in root_keys_in_chain(configured_chain):
@@ -196,10 +193,7 @@ class RootChain:
         """Identifies the configured root and chain. Data derived under another configuration must not be reused."""
         parts = [
             self.root_key.hex(),
-            *(
-                hashlib.sha256(_signed_bytes(succession)).hexdigest()
-                for succession in self.configured_chain
-            ),
+            *(hashlib.sha256(_signed_bytes(succession)).hexdigest() for succession in self.configured_chain),
         ]
         return " ".join(parts)
 
@@ -240,9 +234,7 @@ class RootChain:
         self.genesis_hash = list_genesis_hashes(genesis)[0]
         self._chain += genesis.successions[len(self._chain) :]
 
-    def rejection_reason(
-        self, succession: signing_key_pb2.RootSuccession
-    ) -> RejectionReason | None:
+    def rejection_reason(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Returns why a root key rotation is invalid, or None if it extends the chain or is already in the chain."""
         number, chain_length = succession.number, len(self._chain)
         predecessors = self._chain[: number - 1] if 0 < number <= chain_length else self._chain
@@ -261,9 +253,7 @@ class RootChain:
             self._chain.append(succession)
         return rejection
 
-    def find_mismatch(
-        self, other_chain: Sequence[signing_key_pb2.RootSuccession]
-    ) -> RootChainMismatch | None:
+    def find_mismatch(self, other_chain: Sequence[signing_key_pb2.RootSuccession]) -> RootChainMismatch | None:
         """Returns how `other_chain` conflicts with this chain, or None. It must already have passed `check_chain`."""
         if not other_chain:
             return None
@@ -294,9 +284,7 @@ class RootChain:
 
 
 def _check_succession(
-    verifier: Verifier,
-    chain: Sequence[signing_key_pb2.RootSuccession],
-    succession: signing_key_pb2.RootSuccession,
+    verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccession], succession: signing_key_pb2.RootSuccession
 ) -> RejectionReason | None:
     """Returns the reason why `succession` cannot be appended to `chain`, or None if it can."""
     old_key, new_key = succession.old_public_key, succession.new_public_key

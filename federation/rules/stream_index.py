@@ -49,14 +49,7 @@ class StreamIndex:
         #: The closed pages that have not been evicted, packed, by page number.
         self._unstored_pages: dict[int, bytes] = {}
 
-    def add(
-        self,
-        last_sequence: int,
-        offset: int,
-        time_ms: int,
-        kinds: Mapping[str, int],
-        hlc_timestamp: int,
-    ) -> None:
+    def add(self, last_sequence: int, offset: int, time_ms: int, kinds: Mapping[str, int], hlc_timestamp: int) -> None:
         """Appends a run from the commit at `offset`. `hlc_timestamp` is the highest HLC timestamp in the run."""
         previous = self._tail
         length = len(previous[_SEQUENCE])
@@ -98,9 +91,7 @@ class StreamIndex:
 
     def clamp_timestamp(self, run_index: int, hlc_timestamp: int) -> int:
         """Clamps an event's timestamp to the time range of the run that contains it."""
-        return min(
-            max(hlc_timestamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index)
-        )
+        return min(max(hlc_timestamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index))
 
     def floor_run_end(self, sequence: int) -> int:
         """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""
@@ -206,14 +197,10 @@ class StreamIndex:
     def evict(self, end_page: int, load_page: Callable[[int], Columns]) -> None:
         """Drops the pages before `end_page` from memory. From now on, `load_page` must return them by number."""
         self._load_page = load_page
-        self._unstored_pages = {
-            page: packed for page, packed in self._unstored_pages.items() if page >= end_page
-        }
+        self._unstored_pages = {page: packed for page, packed in self._unstored_pages.items() if page >= end_page}
 
     @classmethod
-    def restore(
-        cls, tail: Columns, bounds: Iterable[Columns], load_page: Callable[[int], Columns]
-    ) -> StreamIndex:
+    def restore(cls, tail: Columns, bounds: Iterable[Columns], load_page: Callable[[int], Columns]) -> StreamIndex:
         """Rebuilds an index from its tail and consecutive slices of its bounds, with all closed pages evicted."""
         index = cls()
         index._tail, index._load_page = tail, load_page

@@ -137,15 +137,12 @@ def decode_run(decoder: EventDecoder, stream: StreamId, run: event_pb2.Run) -> R
         return ReceivedRun(run.seal, decoder.decode_run(stream, run, events), verified=False)
     except InvalidWrite:
         writes = [
-            _decode_event(decoder, stream, sequence, event)
-            for sequence, event in enumerate(events, run.first_sequence)
+            _decode_event(decoder, stream, sequence, event) for sequence, event in enumerate(events, run.first_sequence)
         ]
         return ReceivedRun(run.seal, writes, verified=False)
 
 
-def _decode_event(
-    decoder: EventDecoder, stream: StreamId, sequence: int, event: bytes
-) -> Write | None:
+def _decode_event(decoder: EventDecoder, stream: StreamId, sequence: int, event: bytes) -> Write | None:
     try:
         return decoder.decode(stream, sequence, event)
     except InvalidWrite:

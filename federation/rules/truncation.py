@@ -86,9 +86,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
                 stream_truncations.append(truncation)
                 stream_truncations.sort(key=lambda entry: entry.offset)
 
-    def find_covering(
-        self, stream: StreamId, sequence: int, seen_sequence: int
-    ) -> Iterator[Truncation]:
+    def find_covering(self, stream: StreamId, sequence: int, seen_sequence: int) -> Iterator[Truncation]:
         """Yields the truncations that dropped all events from `sequence` through `seen_sequence`.
 
         A writer that had seen the stream up to `seen_sequence` may have seen the dropped events instead of their
@@ -100,11 +98,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
 
     def last_in_common(self, stream: StreamId, truncation_offset: int) -> int:
         """Returns the last sequence number in the stream that survived the truncation at `truncation_offset`."""
-        return next(
-            truncation.last_sequence
-            for truncation in self[stream]
-            if truncation.offset == truncation_offset
-        )
+        return next(truncation.last_sequence for truncation in self[stream] if truncation.offset == truncation_offset)
 
     def filter_commit(self, commit: event_pb2.Commit) -> event_pb2.Commit:
         """Returns the commit with dropped runs removed and adopted runs added, or `commit` itself if unchanged."""
@@ -139,9 +133,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
                     yield self._truncate_run(stream, truncation.offset + 1, run)
                     break
 
-    def _truncate_run(
-        self, stream: StreamId, offset: int, run: event_pb2.Run
-    ) -> tuple[event_pb2.Run, int | None]:
+    def _truncate_run(self, stream: StreamId, offset: int, run: event_pb2.Run) -> tuple[event_pb2.Run, int | None]:
         """Returns a run that takes effect at `offset`, and the offset of the truncation that drops it, if any.
 
         A truncation also applies to the runs in its own commit. The leader truncates at the end of a run, but another
@@ -229,9 +221,7 @@ class ReappendQueue:
         key = Key(stream.domain, write.subject, write.aspect)
         sequences = self._sequences.get(self.truncation_offset, {}).get((stream, key), [])
         seen_sequence = dict(write.context).get(write.origin, 0)
-        return max(
-            0, bisect_right(sequences, write.sequence - 1) - bisect_right(sequences, seen_sequence)
-        )
+        return max(0, bisect_right(sequences, write.sequence - 1) - bisect_right(sequences, seen_sequence))
 
     def start(self, truncation_offset: int) -> None:
         """Queues the events that a truncation dropped. Called when replay reaches the truncation's commit."""
@@ -266,8 +256,6 @@ class ReappendQueue:
         masked_write = self.masked_writes.get(key)
         if masked_write is None:
             return
-        supersedes = write.origin == masked_write.write.origin and covers(
-            write.context, masked_write.write.dot
-        )
+        supersedes = write.origin == masked_write.write.origin and covers(write.context, masked_write.write.dot)
         if supersedes or write.stamp == masked_write.write.stamp:
             del self.masked_writes[key]

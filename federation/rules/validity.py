@@ -51,11 +51,7 @@ class ValidityChecker:
     """Checks events against revocations, key retirements, operator decisions and truncations."""
 
     def __init__(
-        self,
-        controller: str,
-        keys: KeyRing,
-        authority: AuthorityTable,
-        streams: Mapping[StreamId, StreamState],
+        self, controller: str, keys: KeyRing, authority: AuthorityTable, streams: Mapping[StreamId, StreamState]
     ) -> None:
         self.restrictions = StreamRestrictions(keys)
         #: The truncations that determine which events replay must drop.
@@ -101,9 +97,7 @@ class ValidityChecker:
                 self.needs_rebuild = self._has_invalid_events(aspect, body.controller)
             if aspect == aspects.STREAM_SEALED and body.controller != self._controller:
                 # Only a replay finds the masked writes that their writer can no longer repeat.
-                self.needs_rebuild |= any(
-                    stream.origin.controller == body.controller for stream in self.truncations
-                )
+                self.needs_rebuild |= any(stream.origin.controller == body.controller for stream in self.truncations)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
         """Adds truncations, and requests a rebuild if they drop or adopt events in commits already replayed."""
@@ -112,16 +106,12 @@ class ValidityChecker:
             if truncation in self.preloaded.truncations:
                 continue
             stream_state = self._streams.get(truncation.stream)
-            is_dropped = (
-                stream_state is not None and stream_state.received > truncation.last_sequence
-            )
+            is_dropped = stream_state is not None and stream_state.received > truncation.last_sequence
             if is_dropped or truncation.adopted_offset is not None:
                 self.needs_rebuild = True
                 self.truncated_late.add(truncation.stream)
 
-    def find_masked_writes(
-        self, stream: StreamId, input_writes: Siblings, siblings: Siblings
-    ) -> Iterator[MaskedWrite]:
+    def find_masked_writes(self, stream: StreamId, input_writes: Siblings, siblings: Siblings) -> Iterator[MaskedWrite]:
         """Yields the local writes that a merge wrongly treated as superseded after a truncation.
 
         After a truncation, one sequence number can refer to both a dropped event and its replacement. A write based on
@@ -136,20 +126,12 @@ class ValidityChecker:
                 if superseding_write.origin == write.origin:
                     continue
                 seen_sequence = dict(superseding_write.context).get(write.origin, 0)
-                other_siblings = [
-                    sibling for sibling in siblings if sibling is not superseding_write
-                ]
-                for truncation in self.truncations.find_covering(
-                    local_stream, write.sequence, seen_sequence
-                ):
-                    if self._may_have_seen(
-                        truncation, local_stream, write, superseding_write, other_siblings
-                    ):
+                other_siblings = [sibling for sibling in siblings if sibling is not superseding_write]
+                for truncation in self.truncations.find_covering(local_stream, write.sequence, seen_sequence):
+                    if self._may_have_seen(truncation, local_stream, write, superseding_write, other_siblings):
                         yield MaskedWrite(local_stream, write, truncation.last_sequence)
 
-    def is_masked_permanently(
-        self, domain: str, write: Write, siblings: Siblings, *, is_new: bool
-    ) -> bool:
+    def is_masked_permanently(self, domain: str, write: Write, siblings: Siblings, *, is_new: bool) -> bool:
         """Returns whether a local write may have superseded a revoked controller's `write` by citing a dropped event.
 
         For example, a zone overwrites a thief's event 7, and later adopts the genuine event 7. Only the zone knows
@@ -172,8 +154,7 @@ class ValidityChecker:
             if sibling.origin.controller == self._controller:
                 return is_new or get_offset(sibling) <= max(truncation.offset, get_offset(write))
             return is_new and any(
-                dot.origin.controller == self._controller and not covers(write.context, dot)
-                for dot in sibling.context
+                dot.origin.controller == self._controller and not covers(write.context, dot) for dot in sibling.context
             )
 
         return any(
@@ -200,14 +181,10 @@ class ValidityChecker:
         `other_siblings`.
         """
         superseding_stream = local_stream._replace(origin=superseding_write.origin)
-        superseding_offset = self._streams[superseding_stream].index.require_offset(
-            superseding_write.sequence
-        )
+        superseding_offset = self._streams[superseding_stream].index.require_offset(superseding_write.sequence)
         replacement_offset = self._streams[local_stream].index.require_offset(replacement.sequence)
         # A truncation takes effect after the runs in its own commit.
-        arrived_earlier = (
-            superseding_offset <= truncation.offset or superseding_offset < replacement_offset
-        )
+        arrived_earlier = superseding_offset <= truncation.offset or superseding_offset < replacement_offset
         # If the superseding write's stream was also truncated, the write may have arrived together with the
         # replacement.
         if superseding_stream not in self.truncations and arrived_earlier:
@@ -233,14 +210,11 @@ class ValidityChecker:
             for stream in discovered.contradicted
             if discovered.truncations == preloaded.truncations
             and not any(
-                each.controller == stream.origin.controller
-                and each.incarnation >= stream.origin.incarnation
+                each.controller == stream.origin.controller and each.incarnation >= stream.origin.incarnation
                 for each in revocations
             )
         }
-        return KnownInvalidations(
-            self.discovered.records, contradicted_streams, self.discovered.truncations
-        )
+        return KnownInvalidations(self.discovered.records, contradicted_streams, self.discovered.truncations)
 
     # Stream limits.
 
@@ -263,17 +237,11 @@ class ValidityChecker:
         return restrictions.limit(
             stream,
             lambda _, ancestor: (
-                is_local
-                or (
-                    bool(writer_domains)
-                    and all(is_within(domain, ancestor) for domain in writer_domains)
-                )
+                is_local or (bool(writer_domains) and all(is_within(domain, ancestor) for domain in writer_domains))
             ),
         )
 
-    def next_segment(
-        self, stream: StreamId, stream_state: StreamState, run: ReceivedRun
-    ) -> RunSegment:
+    def next_segment(self, stream: StreamId, stream_state: StreamState, run: ReceivedRun) -> RunSegment:
         """Decides whether to apply, skip or block the next events of `run`, given revocations and operator
         decisions.
         """
@@ -286,9 +254,7 @@ class ValidityChecker:
             end_sequence = min(end_sequence, limit.last)
             # If the chain hash at the limit matches the revocation, the upstream controller has certified all events up
             # to that point, whichever keys signed them.
-            is_certified = (
-                stream_state.get_chain_hash(limit.last, limit.chain_hash) == limit.chain_hash
-            )
+            is_certified = stream_state.get_chain_hash(limit.last, limit.chain_hash) == limit.chain_hash
         decision = self._find_decision(stream, stream_state, next_sequence)
         if decision is not None and decision.discards:
             if stream_state.get_chain_hash(decision.last, decision.chain_hash) is None:
@@ -297,15 +263,11 @@ class ValidityChecker:
         if decision is not None:
             return RunSegment(min(end_sequence, decision.last), is_certified=True)
         boundaries = [
-            candidate.first - 1
-            for candidate in self.restrictions.decisions(stream)
-            if candidate.first > next_sequence
+            candidate.first - 1 for candidate in self.restrictions.decisions(stream) if candidate.first > next_sequence
         ]
         return RunSegment(min([end_sequence, *boundaries]), is_certified=is_certified)
 
-    def _check_limit(
-        self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: StreamLimit
-    ) -> str:
+    def _check_limit(self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: StreamLimit) -> str:
         """Checks a run against the stream's limit. Returns a rejection reason, or an empty string.
 
         The run is rejected if the limit has been reached, or if the stream's chain hash contradicts the revocation.
@@ -321,9 +283,7 @@ class ValidityChecker:
                 return CHAIN_CONFLICT
         return ""
 
-    def _find_decision(
-        self, stream: StreamId, stream_state: StreamState, sequence: int
-    ) -> RangeDecision | None:
+    def _find_decision(self, stream: StreamId, stream_state: StreamState, sequence: int) -> RangeDecision | None:
         """Returns the operator decision that applies to event `sequence`, or None.
 
         The decision's chain hash must match the stream. A discard decision is also returned if its hash cannot be
@@ -371,10 +331,7 @@ class ValidityChecker:
         limit = self.limit(stream)
         if limit is not None and (
             stream_state.applied > limit.last
-            or (
-                limit.chain_hash
-                and not stream_state.is_consistent_with(limit.last, limit.chain_hash)
-            )
+            or (limit.chain_hash and not stream_state.is_consistent_with(limit.last, limit.chain_hash))
         ):
             return True
         if any(
@@ -382,8 +339,7 @@ class ValidityChecker:
             and decision.first <= stream_state.applied
             and not stream_state.has_skipped(decision.first)
             # Only the last event's hash is in memory. Checking an earlier event requires a replay.
-            and stream_state.get_chain_hash(decision.last, decision.chain_hash)
-            in (None, decision.chain_hash)
+            and stream_state.get_chain_hash(decision.last, decision.chain_hash) in (None, decision.chain_hash)
             for decision in self.restrictions.decisions(stream)
         ):
             return True
@@ -391,8 +347,6 @@ class ValidityChecker:
 
     def _has_invalid_signer(self, stream: StreamId, stream_state: StreamState) -> bool:
         return stream.origin.controller != self._controller and any(
-            self._keys.check_entitlement(
-                stream, stream.domain, last_sequence, key_id, self._authority
-            )
+            self._keys.check_entitlement(stream, stream.domain, last_sequence, key_id, self._authority)
             for key_id, last_sequence in stream_state.iter_applied_key_ends()
         )

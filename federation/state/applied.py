@@ -30,9 +30,7 @@ class AuditItem(NamedTuple):
         """The decoded event. Raises `CorruptStore` if the event type is unknown."""
         write = _DECODER.decode_stored(self.stream.origin, self.sequence, self.raw)
         if write is None:
-            raise CorruptStore(
-                f"audit entry {self.sequence} of {self.stream} has an unknown event type"
-            )
+            raise CorruptStore(f"audit entry {self.sequence} of {self.stream} has an unknown event type")
         return write
 
 
@@ -124,9 +122,7 @@ class AppliedCommit:
     def _group_keys(self) -> _KeyGroups:
         """Groups the keys by aspect, caching the result for all subscribers. Large commits are mostly node keys."""
         if self._groups is None:
-            by_aspect, nodes, others = self._groups = _KeyGroups(
-                defaultdict(list), defaultdict(list), []
-            )
+            by_aspect, nodes, others = self._groups = _KeyGroups(defaultdict(list), defaultdict(list), [])
             for key in self.keys:
                 _, subject, aspect = key
                 by_aspect[aspect].append(key)

@@ -53,14 +53,11 @@ class AuditGapFinder:
         self._current_incarnations = {
             controller: incarnation
             for controller, incarnation in sorted(set(origins))
-            if incarnation > FIRST_INCARNATION
-            and tree.is_within(tree.find_domain_served_by(controller) or "", domain)
+            if incarnation > FIRST_INCARNATION and tree.is_within(tree.find_domain_served_by(controller) or "", domain)
         }
         self._entry_timestamps: dict[str, set[int]] = defaultdict(set)
         #: Writes without an audit entry, by (controller, entry timestamp) and then by (domain, subject).
-        self._unmatched_writes: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = (
-            defaultdict(dict)
-        )
+        self._unmatched_writes: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = defaultdict(dict)
 
     def add(self, stream: StreamId, run: event_pb2.Run) -> None:
         """Records the audit entries or audited writes in a run."""
@@ -74,10 +71,7 @@ class AuditGapFinder:
                 self._unmatched_writes.pop((controller, event.stamp), None)
         elif incarnation < current_incarnation:
             for sequence, event in _parse_events(run):
-                if (
-                    event.audit_stamp
-                    and event.audit_stamp not in self._entry_timestamps[controller]
-                ):
+                if event.audit_stamp and event.audit_stamp not in self._entry_timestamps[controller]:
                     self._add_unmatched(stream, sequence, event)
 
     def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:
@@ -90,21 +84,13 @@ class AuditGapFinder:
 
     def _add_unmatched(self, stream: StreamId, sequence: int, event: event_pb2.Event) -> None:
         stream_state = self._state.streams.get(stream)
-        if (
-            stream_state is None
-            or sequence > stream_state.applied
-            or stream_state.has_skipped(sequence)
-        ):
+        if stream_state is None or sequence > stream_state.applied or stream_state.has_skipped(sequence):
             return  # The write never took effect.
         if event.HasField("policy_revision") or event.HasField("secrets_added"):
             return  # The same write is listed under its resource.
         writes = self._unmatched_writes[stream.origin.controller, event.audit_stamp]
         writes[stream.domain, event.subject] = _AuditedWrite(
-            hlc_to_ms(
-                stream_state.index.clamp_timestamp(
-                    stream_state.index.find_run(sequence), event.audit_stamp
-                )
-            ),
+            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_run(sequence), event.audit_stamp)),
             stream.domain,
             stream.origin,
             event.subject[:MAX_NAME_CHARS],
@@ -121,9 +107,7 @@ def _parse_events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
 
 def _build_gap(stream: StreamId, writes: list[_AuditedWrite]) -> audit_pb2.AuditGap:
     controller, incarnation = stream.origin
-    gap = audit_pb2.AuditGap(
-        id=f"{controller}/{incarnation}", domain=stream.domain, write_count=len(writes)
-    )
+    gap = audit_pb2.AuditGap(id=f"{controller}/{incarnation}", domain=stream.domain, write_count=len(writes))
     gap.start_time.FromMilliseconds(min(writes).time_ms)
     gap.end_time.FromMilliseconds(max(writes).time_ms)
     for write in heapq.nsmallest(MAX_LISTED_WRITES, writes):

@@ -71,10 +71,7 @@ class CitationChecker:
     def _has_ended(self, origin: Origin) -> bool:
         """Returns whether an incarnation is ungranted, revoked or succeeded. Unapplied events could be forged."""
         controller, incarnation = origin
-        if get_generation(incarnation) not in (
-            FIRST_INCARNATION,
-            *self.keys.list_generations(controller),
-        ):
+        if get_generation(incarnation) not in (FIRST_INCARNATION, *self.keys.list_generations(controller)):
             return True
         return incarnation <= self.restrictions.revoked_incarnation(controller) or any(
             stream.origin.incarnation > incarnation and self.streams[stream].applied

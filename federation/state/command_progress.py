@@ -49,9 +49,7 @@ def has_all_targets(records: Iterable[Mapping[Aspect, Siblings]]) -> bool:
     """Returns whether a command's records in all known domains name every target, whichever concurrent ones win."""
     known_count, requests = 0, set[tuple[bytes, int]]()
     for record in records:
-        facts = [
-            (write.request_digest, write.unchecked_body()) for write in record.get(COMMAND, ())
-        ]
+        facts = [(write.request_digest, write.unchecked_body()) for write in record.get(COMMAND, ())]
         known_count += min((len(fact.nodes) for _, fact in facts), default=0)
         requests.update((digest, fact.target_count) for digest, fact in facts)
     return len(requests) <= 1 and all(count <= known_count for _, count in requests)
@@ -65,8 +63,7 @@ def collect_states(delivery: Mapping[Aspect, Siblings]) -> set[int]:
 def get_latest_update_ms(delivery: Mapping[Aspect, Siblings]) -> int:
     """Returns the latest time that a delivery's records state or were written at. There must be a record."""
     latest_ms: int = max(
-        max(write.unchecked_body().update_time.seconds * 1000, hlc_to_ms(write.stamp))
-        for write in delivery[DELIVERY]
+        max(write.unchecked_body().update_time.seconds * 1000, hlc_to_ms(write.stamp)) for write in delivery[DELIVERY]
     )
     return latest_ms
 

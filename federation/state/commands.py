@@ -187,9 +187,7 @@ class CommandTable:
             self._toggle_nodes(domain, command, {node})
 
     def _index_progress(self, subject: str) -> None:
-        records = {
-            domain: self.get_aspects(domain, subject) for domain in self.find_domains(subject)
-        }
+        records = {domain: self.get_aspects(domain, subject) for domain in self.find_domains(subject)}
         is_open = self._is_unfinished(subject) or not has_all_targets(records.values())
         results = [] if is_open else list(self._iter_names(f"results {subject}"))
         for domain, record in records.items():
@@ -272,9 +270,7 @@ class CommandTable:
         yield from self.iter_commands(domain)
         yield from self.iter_deliveries(domain)
 
-    def iter_newest(
-        self, in_scope: Callable[[str], bool], after: str = "", node: str = ""
-    ) -> Iterator[str]:
+    def iter_newest(self, in_scope: Callable[[str], bool], after: str = "", node: str = "") -> Iterator[str]:
         """Yields the position of each command in the selected domains, newest first, starting behind `after`.
 
         A position is "{inverted timestamp}/{command ID}". A command has a record in each of its domains, and is listed
@@ -283,19 +279,13 @@ class CommandTable:
         index = ("targeted", node) if node else ("issued",)
         return self._iter_positions([index], in_scope, after, node)
 
-    def iter_by_state(
-        self, in_scope: Callable[[str], bool], states: Iterable[int], after: str = ""
-    ) -> Iterator[str]:
+    def iter_by_state(self, in_scope: Callable[[str], bool], states: Iterable[int], after: str = "") -> Iterator[str]:
         """Like `iter_newest`, but skips the finished commands that have never had a delivery in one of `states`."""
         finished = [("finished", str(state)) for state in FINISHED_STATES.intersection(states)]
         return self._iter_positions([("open",), *finished], in_scope, after)
 
     def _iter_positions(
-        self,
-        indexes: Iterable[tuple[str, ...]],
-        in_scope: Callable[[str], bool],
-        after: str,
-        node: str = "",
+        self, indexes: Iterable[tuple[str, ...]], in_scope: Callable[[str], bool], after: str, node: str = ""
     ) -> Iterator[str]:
         """Merges the positions in `indexes`, which are the words of group names without the domain."""
         # `after` comes from a client, so only its leading digits reach the store.
@@ -331,8 +321,7 @@ class CommandTable:
     def _iter_names(self, group: str, start: str = "") -> Iterator[str]:
         changed = {*self._saving.get(group, {}), *self._unsaved.get(group, {})}
         names = heapq.merge(
-            sorted(name for name in changed if name >= start),
-            (name for name, _ in self._scan_saved(group, start)),
+            sorted(name for name in changed if name >= start), (name for name, _ in self._scan_saved(group, start))
         )
         return (name for name, _ in groupby(names))
 
@@ -414,6 +403,4 @@ def _get_written_group(domain: str, origin: Origin) -> str:
 
 
 def _estimate_bytes(aspects: _Values) -> int:
-    return sum(
-        WRITE_OVERHEAD_BYTES + len(write.raw) for siblings in aspects.values() for write in siblings
-    )
+    return sum(WRITE_OVERHEAD_BYTES + len(write.raw) for siblings in aspects.values() for write in siblings)

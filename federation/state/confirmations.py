@@ -39,20 +39,12 @@ class Confirmations:
         """Applies a confirmation written in a domain. Returns the keys that are now confirmed."""
         if confirmation.lane not in LANES:
             return []
-        stream = StreamId(
-            domain,
-            Origin(confirmation.controller, confirmation.incarnation),
-            Lane(confirmation.lane),
-        )
-        self.confirmed_sequences[stream] = max(
-            confirmation.sequence, self.confirmed_sequences.get(stream, 0)
-        )
+        stream = StreamId(domain, Origin(confirmation.controller, confirmation.incarnation), Lane(confirmation.lane))
+        self.confirmed_sequences[stream] = max(confirmation.sequence, self.confirmed_sequences.get(stream, 0))
         self.change_count += 1
         unconfirmed_writes = self.unconfirmed.pop(stream, {})
         remaining_writes = {
-            key: sequence
-            for key, sequence in unconfirmed_writes.items()
-            if sequence > confirmation.sequence
+            key: sequence for key, sequence in unconfirmed_writes.items() if sequence > confirmation.sequence
         }
         if remaining_writes:
             self.unconfirmed[stream] = remaining_writes

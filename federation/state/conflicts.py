@@ -113,16 +113,11 @@ class ConflictLedger:
         """Decodes a conflict record event and passes it to `add_record`, without the content of its values."""
         record = write.body_as(CONFLICT)
         key = Key(record.domain, record.subject, aspect_by_name(record.aspect))
-        dots = tuple(
-            Dot(Origin(value.controller, value.incarnation), value.sequence)
-            for value in record.siblings
-        )
+        dots = tuple(Dot(Origin(value.controller, value.incarnation), value.sequence) for value in record.siblings)
         event = write.event()
         for value in event.conflict.siblings:
             value.ClearField("event")
-        self.add_record(
-            record.conflict_id, key, write._replace(raw=event.SerializeToString()), dots
-        )
+        self.add_record(record.conflict_id, key, write._replace(raw=event.SerializeToString()), dots)
 
     def add_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
         """Adds an applied conflict record, and removes the unrecorded conflicts that it covers.
@@ -139,9 +134,7 @@ class ConflictLedger:
         recorded_dots = frozenset(dots)
         self._recorded_dots.setdefault(key, []).append(recorded_dots)
         for unrecorded_id in list(self._unrecorded_by_key.get(key, ())):
-            if unrecorded_id == conflict_id or recorded_dots.issuperset(
-                self.unrecorded[unrecorded_id].dots
-            ):
+            if unrecorded_id == conflict_id or recorded_dots.issuperset(self.unrecorded[unrecorded_id].dots):
                 self._remove_unrecorded(self.unrecorded[unrecorded_id])
 
     def restore_unrecorded(self, conflict: UnrecordedConflict) -> None:
@@ -152,9 +145,7 @@ class ConflictLedger:
             if dot not in conflict.siblings and dot not in conflict.unavailable:
                 self._awaited.setdefault((conflict.key, dot), set()).add(conflict.conflict_id)
 
-    def _get_or_create(
-        self, key: Key, conflict_id: str, dots: Collection[Dot]
-    ) -> UnrecordedConflict | None:
+    def _get_or_create(self, key: Key, conflict_id: str, dots: Collection[Dot]) -> UnrecordedConflict | None:
         """Gets or creates the unrecorded conflict between `dots`. Returns None if a record already covers them."""
         if conflict_id in self.recorded or any(
             recorded_dots.issuperset(dots) for recorded_dots in self._recorded_dots.get(key, ())
@@ -162,9 +153,7 @@ class ConflictLedger:
             return None
         conflict = self.unrecorded.get(conflict_id)
         if conflict is None:
-            conflict = self.unrecorded[conflict_id] = UnrecordedConflict(
-                key, conflict_id, tuple(sorted(dots))
-            )
+            conflict = self.unrecorded[conflict_id] = UnrecordedConflict(key, conflict_id, tuple(sorted(dots)))
             self._unrecorded_by_key.setdefault(key, set()).add(conflict_id)
         return conflict
 
@@ -186,9 +175,7 @@ class ConflictLedger:
         return [conflict for conflict in self.unrecorded.values() if conflict.is_complete]
 
 
-def build_conflict_values(
-    key: Key, writes: Iterable[Write], rank: Rank
-) -> list[facts_pb2.RecordedValue]:
+def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:
     """Converts concurrent writes to conflict record entries, winner first."""
     ranked_writes = sorted(((rank(key, write), write) for write in writes), reverse=True)
     return [
@@ -229,9 +216,7 @@ def _precedence(value: facts_pb2.RecordedValue) -> Precedence:
     return Precedence(tuple(value.term), weight, value.effective_stamp)
 
 
-def build_conflict_record(
-    conflict: UnrecordedConflict, rank: Rank, *, resolved: bool
-) -> facts_pb2.ConflictRecord:
+def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved: bool) -> facts_pb2.ConflictRecord:
     """Builds the record for a conflict, listing the winner first.
 
     `resolved` indicates that the conflict has already been resolved. If the values exceed `MAX_RECORDED_VALUES_BYTES`,
@@ -250,9 +235,7 @@ def build_conflict_record(
     for dot in conflict.dots:
         if dot not in conflict.siblings:
             record.siblings.add(
-                controller=dot.origin.controller,
-                incarnation=dot.origin.incarnation,
-                sequence=dot.sequence,
+                controller=dot.origin.controller, incarnation=dot.origin.incarnation, sequence=dot.sequence
             )
     excess_bytes = sum(len(value.event) for value in record.siblings) - MAX_RECORDED_VALUES_BYTES
     for sibling in sorted(record.siblings, key=lambda value: (not value.winner, -len(value.event))):

@@ -17,9 +17,7 @@ from souverix.internal.v1 import aspect_pb2
 
 def is_user_declared(aspect: Aspect) -> bool:
     """Returns whether users write an aspect, and can therefore repeat or replace its values."""
-    return aspect == EXISTENCE or (
-        aspect != PLACEMENT and aspect.options.merge == aspect_pb2.MERGE_BY_STRATEGY
-    )
+    return aspect == EXISTENCE or (aspect != PLACEMENT and aspect.options.merge == aspect_pb2.MERGE_BY_STRATEGY)
 
 
 def iter_originals(state: FederationState, write: Write) -> Iterator[tuple[StreamId, int]]:

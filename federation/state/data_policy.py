@@ -21,9 +21,7 @@ OBSERVATIONS: Final = data_policy_pb2.DATA_KIND_OBSERVATIONS
 PAYLOADS: Final = data_policy_pb2.DATA_KIND_PAYLOADS
 
 
-def restricting_domain(
-    state: FederationState, kind: data_policy_pb2.DataKind, domain: str, reader_domain: str
-) -> str:
+def restricting_domain(state: FederationState, kind: data_policy_pb2.DataKind, domain: str, reader_domain: str) -> str:
     """Returns the domain whose data policy prevents `reader_domain` from reading data from `domain`, or "".
 
     If several policies apply, the domain closest to the root is returned. Restricting observations also restricts

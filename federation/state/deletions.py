@@ -24,8 +24,7 @@ VALUE_ASPECTS = tuple(
     sorted(
         aspect
         for aspect in DECLARED
-        if aspect.options.deletion
-        not in (aspect_pb2.DELETION_UNSPECIFIED, aspect_pb2.DELETION_EXEMPT)
+        if aspect.options.deletion not in (aspect_pb2.DELETION_UNSPECIFIED, aspect_pb2.DELETION_EXEMPT)
     )
 )
 
@@ -33,17 +32,12 @@ VALUE_ASPECTS = tuple(
 #: Aspects that controllers also write automatically from node reports. An automatic write is not a user's update, and
 #: must not resurrect a deleted node.
 _AUTOMATIC_ASPECTS = frozenset(
-    aspect
-    for aspect in DECLARED
-    if aspect.options.deletion == aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS
+    aspect for aspect in DECLARED if aspect.options.deletion == aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS
 )
 
 
 def deletion_context(
-    siblings: Callable[[Key], Siblings],
-    received: Callable[[StreamId], int],
-    domain: str,
-    subject: str,
+    siblings: Callable[[Key], Siblings], received: Callable[[StreamId], int], domain: str, subject: str
 ) -> CausalContext:
     """Returns the causal context for deleting a resource, which covers all of its current values.
 
@@ -82,9 +76,7 @@ def find_lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
         write
         for aspect in VALUE_ASPECTS
         for write in aspects.get(aspect, ())
-        if not (
-            _is_automatic(write) or any(covers(context, write.dot) for context in deletion_contexts)
-        )
+        if not (_is_automatic(write) or any(covers(context, write.dot) for context in deletion_contexts))
     ]
 
 
@@ -93,6 +85,4 @@ def _is_automatic(write: Write) -> bool:
 
 
 def _decode_deletion_context(deletion: event_pb2.Event) -> CausalContext:
-    return tuple(
-        Dot(Origin(dot.controller, dot.incarnation), dot.sequence) for dot in deletion.deletes
-    )
+    return tuple(Dot(Origin(dot.controller, dot.incarnation), dot.sequence) for dot in deletion.deletes)

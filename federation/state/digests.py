@@ -162,9 +162,7 @@ class StateDigests:
 def list_streams(state: DigestSource, section: Section) -> list[StreamId]:
     """Returns the streams of a section."""
     domain, lane = section
-    return [
-        stream for stream in state.stream_directory.list_streams((domain,)) if stream.lane is lane
-    ]
+    return [stream for stream in state.stream_directory.list_streams((domain,)) if stream.lane is lane]
 
 
 def _hash_applied_events(state: DigestSource, stream: StreamId) -> int:

@@ -136,9 +136,7 @@ class DroppedEvents:
 
     def serialize(self) -> bytes:
         """Serializes all missing events for a checkpoint."""
-        domains = [
-            _to_message(domain, len(events), events) for domain, events in self.missing.items()
-        ]
+        domains = [_to_message(domain, len(events), events) for domain, events in self.missing.items()]
         return snapshot_pb2.AllDroppedEvents(domains=domains).SerializeToString()
 
     def restore(self, stored: snapshot_pb2.AllDroppedEvents) -> None:
@@ -158,8 +156,6 @@ class DroppedEvents:
             )
 
 
-def _to_message(
-    domain: str, count: int, identities: Iterable[EventIdentity]
-) -> facts_pb2.DroppedEvents:
+def _to_message(domain: str, count: int, identities: Iterable[EventIdentity]) -> facts_pb2.DroppedEvents:
     events = [facts_pb2.DroppedEvent(**identity._asdict()) for identity in identities]
     return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)

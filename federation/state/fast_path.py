@@ -64,9 +64,7 @@ def merge_fast_path(
         writes: The stream's next unapplied writes.
         applied_commit: Collects the changes. Consecutive fast-path writes to one key are reported once.
     """
-    if state.validity.truncations or (
-        state.preempted_writes and stream.origin.controller == state.controller
-    ):
+    if state.validity.truncations or (state.preempted_writes and stream.origin.controller == state.controller):
         yield from writes
         return
     domain, origin, lane = stream
@@ -83,21 +81,7 @@ def merge_fast_path(
     aspects: Aspects
     values: Siblings
     for write in writes:
-        (
-            _,
-            sequence,
-            _,
-            subject,
-            aspect,
-            _,
-            write_term,
-            request_id,
-            _,
-            unconfirmed,
-            resolves,
-            raw,
-            _,
-        ) = write
+        (_, sequence, _, subject, aspect, _, write_term, request_id, _, unconfirmed, resolves, raw, _) = write
         if write_term != term or unconfirmed or resolves or aspect in CORE_ASPECTS:
             yield write
             term = state.authority.get_term(domain)
@@ -127,16 +111,10 @@ def merge_fast_path(
             # Nearly always, the replaced write cites only its predecessor in its own stream.
             is_inherited = (
                 not context
-                or (
-                    len(context) == 1
-                    and context[0][1] < replaced.sequence
-                    and context[0][0] == replaced.origin
-                )
+                or (len(context) == 1 and context[0][1] < replaced.sequence and context[0][0] == replaced.origin)
                 or includes(write.context, context)
             )
-            if not is_inherited or (
-                orphaned_writes and as_key((domain, subject, aspect)) in orphaned_writes
-            ):
+            if not is_inherited or (orphaned_writes and as_key((domain, subject, aspect)) in orphaned_writes):
                 yield write
                 continue
             if replaced.origin == origin:

@@ -16,9 +16,7 @@ from federation.state.state import FederationState
 RETURN_PERIOD_MS = 30 * 24 * 60 * 60 * 1000
 
 
-def may_child_return(
-    state: FederationState, incarnation: str, stream: StreamId, key_id: str, wall_ms: int
-) -> bool:
+def may_child_return(state: FederationState, incarnation: str, stream: StreamId, key_id: str, wall_ms: int) -> bool:
     """Returns whether this controller, now in `incarnation`, accepts events of `stream` despite a key's retirement."""
     keys, controller, origin = state.keys, state.controller, stream.origin
     domain = keys.find_domain(controller) or ""

@@ -43,6 +43,5 @@ def _has_only_revoked_keys(state: FederationState, controller: str, domain: str)
         return False
     grants = state.siblings(Key(domain, f"controllers/{controller}", KEY_GRANT))
     return bool(grants) and all(
-        state.keys.is_revoked(controller, domain, grant.body().key_id, state.authority)
-        for grant in grants
+        state.keys.is_revoked(controller, domain, grant.body().key_id, state.authority) for grant in grants
     )

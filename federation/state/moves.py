@@ -93,19 +93,13 @@ def iter_move_records(state: FederationState, domain: str) -> Iterator[DomainMov
             move = write.body()
             participants = (move.source, move.parent, move.successor)
             known_participants = (
-                participant
-                for participant in participants
-                if state.authority.get_path(participant) is not None
+                participant for participant in participants if state.authority.get_path(participant) is not None
             )
             if (
-                (move.coordinator, subject)
-                == (write.origin.controller, move_key(domain, move).subject)
+                (move.coordinator, subject) == (write.origin.controller, move_key(domain, move).subject)
                 and domain in participants
                 and move.phase in _PHASES
-                and all(
-                    has_domain_in_scope(state, move.coordinator, participant)
-                    for participant in known_participants
-                )
+                and all(has_domain_in_scope(state, move.coordinator, participant) for participant in known_participants)
             ):
                 yield move
 
@@ -124,9 +118,7 @@ def is_trusted_move(state: FederationState, move: DomainMove) -> bool:
     )
 
 
-def find_reserving_move(
-    state: FederationState, domain: str, parent: str, source: str = ""
-) -> DomainMove | None:
+def find_reserving_move(state: FederationState, domain: str, parent: str, source: str = "") -> DomainMove | None:
     """Returns the domain move that prevents a new child of `parent` from using the ID `domain`, or None.
 
     A cancelled move keeps its ID reserved, because a CA certificate may already have been issued for that ID. Only the
@@ -142,11 +134,7 @@ def find_reserving_move(
 def find_completed_move(state: FederationState, source: str) -> DomainMove | None:
     """Returns the completed move with which this controller retired the domain `source`, or None."""
     for move in get_known_moves(state) if source in state.authority.retired else ():
-        if (move.coordinator, move.source, move.phase) == (
-            state.controller,
-            source,
-            MOVE_PHASE_DONE,
-        ):
+        if (move.coordinator, move.source, move.phase) == (state.controller, source, MOVE_PHASE_DONE):
             return move
     return None
 
@@ -156,9 +144,7 @@ def stream_name(origin: Origin, lane: Lane) -> str:
     return f"{origin.controller}/{origin.incarnation}/{int(lane)}"
 
 
-def is_after_cutoff(
-    state: FederationState, move: DomainMove, origin: Origin, lane: Lane, sequence: int
-) -> bool:
+def is_after_cutoff(state: FederationState, move: DomainMove, origin: Origin, lane: Lane, sequence: int) -> bool:
     """Returns whether an event in the source domain may have been written too late to be copied to the successor.
 
     A sequence number proves nothing to a coordinator that has lost events. For example, a former parent's cutoff is
@@ -187,11 +173,7 @@ def ends_at_cutoff(state: FederationState, move: DomainMove, stream: StreamId) -
     """Returns whether a former parent's stream verifiably ends with the chain hash that the move recorded."""
     name = stream_name(stream.origin, stream.lane)
     progress = state.streams.get(stream)
-    return (
-        progress is not None
-        and not progress.has_chain_gap
-        and move.source_hashes.get(name) == progress.chain_hash
-    )
+    return progress is not None and not progress.has_chain_gap and move.source_hashes.get(name) == progress.chain_hash
 
 
 def has_reached_cutoff(state: FederationState, streams: Iterable[StreamId]) -> bool:
@@ -204,9 +186,7 @@ def has_reached_cutoff(state: FederationState, streams: Iterable[StreamId]) -> b
 
 def is_before_cutoff(state: FederationState, move: DomainMove | None, write: Write) -> bool:
     """Returns whether a write was made early enough to be copied by the domain move. True if `move` is None."""
-    return move is None or not is_after_cutoff(
-        state, move, write.origin, write.aspect.lane, write.sequence
-    )
+    return move is None or not is_after_cutoff(state, move, write.origin, write.aspect.lane, write.sequence)
 
 
 def read_reply(state: FederationState, move: DomainMove, domain: str) -> MoveReply:
@@ -246,9 +226,7 @@ def is_source_acknowledged(state: FederationState, move: DomainMove) -> bool:
     return all(move.source_ends.get(name, 0) >= sequence for name, sequence in ends.items())
 
 
-def list_source_ends(
-    state: FederationState, move: DomainMove, writers: Collection[str]
-) -> dict[str, int]:
+def list_source_ends(state: FederationState, move: DomainMove, writers: Collection[str]) -> dict[str, int]:
     """Returns the last applied sequence number of each of the writers' streams in the source, by `stream_name`."""
     return {
         stream_name(stream.origin, stream.lane): state.streams[stream].applied
@@ -256,9 +234,7 @@ def list_source_ends(
     }
 
 
-def list_source_streams(
-    state: FederationState, move: DomainMove, writers: Collection[str]
-) -> list[StreamId]:
+def list_source_streams(state: FederationState, move: DomainMove, writers: Collection[str]) -> list[StreamId]:
     """Returns the writers' streams in the source that get a cutoff."""
     streams = sorted(
         stream
@@ -278,9 +254,9 @@ def is_copy_lost(state: FederationState, source: str, write: Write, new_key: Key
         return False
     originals = (sibling.event().moved_from for sibling in state.siblings(new_key))
     dot = dot_to_message(write.dot)
-    return all(
-        original.domain == source and original.dot != dot for original in originals
-    ) and may_have_lost_events(state)
+    return all(original.domain == source and original.dot != dot for original in originals) and may_have_lost_events(
+        state
+    )
 
 
 def may_have_lost_events(state: FederationState) -> bool:
@@ -304,9 +280,7 @@ def pause_reason(state: FederationState, domain: str) -> str:
     for move in moves_in_domain(state, domain):
         if move.successor == domain and not read_reply(state, move, domain).HasField("serves"):
             is_copied = move.phase in COPIED_PHASES
-            if not (
-                is_copied and has_applied(state, index_stream_ends(move.coordinator, move.ends))
-            ):
+            if not (is_copied and has_applied(state, index_stream_ends(move.coordinator, move.ends))):
                 return MOVING_IN
     return ""
 
@@ -314,6 +288,5 @@ def pause_reason(state: FederationState, domain: str) -> str:
 def has_applied(state: FederationState, ends: Mapping[StreamId, StreamEnd]) -> bool:
     """Returns whether every stream in `ends` has been applied up to the given position."""
     return all(
-        stream in state.streams and state.streams[stream].applied >= end.last_sequence
-        for stream, end in ends.items()
+        stream in state.streams and state.streams[stream].applied >= end.last_sequence for stream, end in ends.items()
     )

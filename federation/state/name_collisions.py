@@ -38,11 +38,7 @@ def find_domains_with_collision(state: FederationState, subject: str) -> tuple[s
     domains = state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
     if not domains or not subject.startswith("domains/"):
         return domains
-    return tuple(
-        domain
-        for domain in domains
-        if list_unexpired(state, state.siblings(collision_key(domain, subject)))
-    )
+    return tuple(domain for domain in domains if list_unexpired(state, state.siblings(collision_key(domain, subject))))
 
 
 def list_unexpired(state: FederationState, records: Siblings) -> Siblings:
@@ -57,18 +53,13 @@ def list_unexpired(state: FederationState, records: Siblings) -> Siblings:
 
 def _is_replaced(state: FederationState, controller: str, incarnation: str) -> bool:
     revoked = state.validity.restrictions.revoked_incarnation(controller)
-    return "" < incarnation <= revoked and bool(
-        state.keys.list_generations(controller, after=incarnation)
-    )
+    return "" < incarnation <= revoked and bool(state.keys.list_generations(controller, after=incarnation))
 
 
 def has_domain_in_scope(state: FederationState, controller: str, domain: str) -> bool:
     """Returns whether `controller` was granted a key for `domain` or one of its ancestors."""
     is_within = state.authority.is_within
-    return any(
-        is_within(domain, granted_domain)
-        for granted_domain in state.keys.list_granted_domains(controller)
-    )
+    return any(is_within(domain, granted_domain) for granted_domain in state.keys.list_granted_domains(controller))
 
 
 def is_declined(state: FederationState, child_domain: str, domain: str) -> bool:
@@ -81,8 +72,7 @@ def is_declined(state: FederationState, child_domain: str, domain: str) -> bool:
     get_path = state.authority.get_path
     child_path = get_path(child_domain) or (child_domain,)
     return any(
-        ancestor not in child_path
-        and child_domain in find_domains_with_collision(state, f"domains/{ancestor}")
+        ancestor not in child_path and child_domain in find_domains_with_collision(state, f"domains/{ancestor}")
         for ancestor in get_path(domain) or (domain,)
     )
 
@@ -112,8 +102,7 @@ def refers_to_other_domain(state: FederationState, writer: str, domain: str) -> 
 
     def is_downstream(controller: str, link_domain: str) -> bool:
         return any(
-            is_within(granted_domain, link_domain)
-            for granted_domain in state.keys.list_granted_domains(controller)
+            is_within(granted_domain, link_domain) for granted_domain in state.keys.list_granted_domains(controller)
         )
 
     return any(

@@ -24,9 +24,7 @@ class OrphanedWrites(dict[Key, Siblings]):
     #: Increases with every change.
     change_count = 0
 
-    def complete_merge(
-        self, key: Key, previous: Siblings, write: Write, merged: Siblings
-    ) -> Siblings:
+    def complete_merge(self, key: Key, previous: Siblings, write: Write, merged: Siblings) -> Siblings:
         """Returns a key's values after a new `write`, or `previous` itself if they do not change.
 
         `merged` is the result of `merge`, which is correct if all contexts are genuine.
@@ -40,9 +38,7 @@ class OrphanedWrites(dict[Key, Siblings]):
         if any(_subsumes(each, write) for each in (*previous, *orphans)):
             return previous
         others = [each for each in (*previous, *orphans) if not _subsumes(write, each)]
-        values = tuple(
-            each for each in previous if not (is_cyclic or supersedes(write.context, each))
-        )
+        values = tuple(each for each in previous if not (is_cyclic or supersedes(write.context, each)))
         if not any(supersedes(each.context, write) for each in others):
             values += (write,)
         values = values or (*others, write)

@@ -19,9 +19,7 @@ from federation.events.merge import Siblings
 from federation.rules.streams import StreamState
 
 
-def is_cited(
-    key: Key, superseded: Siblings, siblings: Siblings, streams: Mapping[StreamId, StreamState]
-) -> bool:
+def is_cited(key: Key, superseded: Siblings, siblings: Siblings, streams: Mapping[StreamId, StreamState]) -> bool:
     """Returns whether one of `siblings` cites the last of a stream's `superseded` writes, or a discarded successor.
 
     A citation that was stored before the write was only a guess.

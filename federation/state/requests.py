@@ -79,17 +79,12 @@ class IdempotencyCache:
         """Caches a write from the commit at `offset` as its request's outcome, unless the request is already cached."""
         digest = _cache_key(write.principal, write.request_id)
         if digest not in self._outcomes:
-            self.restore(
-                digest,
-                (write.subject, write.aspect, stream, write.sequence, offset, write.request_digest),
-            )
+            self.restore(digest, (write.subject, write.aspect, stream, write.sequence, offset, write.request_digest))
 
     def newest_entries(self, count: int) -> list[tuple[bytes, bytes]]:
         """Returns digests and packed outcomes of the `count` newest requests, oldest first."""
         outcomes = self._outcomes
-        return [
-            (digest, outcomes[digest]) for digest in [*islice(reversed(self._order), count)][::-1]
-        ]
+        return [(digest, outcomes[digest]) for digest in [*islice(reversed(self._order), count)][::-1]]
 
     @property
     def total_count(self) -> int:
@@ -104,9 +99,7 @@ class IdempotencyCache:
         if location_index is None:
             location_index = self._location_indexes[location] = len(self._locations)
             self._locations.append(location)
-        self._outcomes[digest] = (
-            _HEADER.pack(sequence, offset, location_index, content_digest) + subject.encode()
-        )
+        self._outcomes[digest] = _HEADER.pack(sequence, offset, location_index, content_digest) + subject.encode()
         self._order.append(digest)
         if len(self._order) > self._capacity:
             del self._outcomes[self._order.popleft()]

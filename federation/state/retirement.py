@@ -22,9 +22,7 @@ def retirement_key(domain: str) -> Key[authority_pb2.Retirement]:
 
 def find_retirement(state: FederationState, domain: str) -> authority_pb2.Retirement | None:
     """Returns the record that retired `domain` or an ancestor, preferring the one closest to the root, or None."""
-    records = (
-        retirement_key(ancestor).read(state) for ancestor in state.authority.get_path(domain) or ()
-    )
+    records = (retirement_key(ancestor).read(state) for ancestor in state.authority.get_path(domain) or ())
     return next((record for record in records if record is not None), None)
 
 
@@ -65,9 +63,7 @@ def _format_received(state: FederationState, domain: str) -> str:
     arrivals_ms = (
         stream_state.index.commit_time_ms(stream_state.received) or 0
         for stream, stream_state in state.streams.items()
-        if authority_table.is_within(
-            authority_table.find_domain_served_by(stream.origin.controller) or "", domain
-        )
+        if authority_table.is_within(authority_table.find_domain_served_by(stream.origin.controller) or "", domain)
     )
     last_ms = max(arrivals_ms, default=0)
     since = f" since {_format_time(last_ms)}" if last_ms else ""

@@ -10,13 +10,7 @@ from typing import NamedTuple
 from federation.events.aspects import AUTHORITY, KEY_RETIREMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import (
-    CONTEXT_UNKNOWN,
-    PENDING_REASONS,
-    check_event,
-    check_run,
-    is_domain_pending,
-)
+from federation.rules.acceptance import CONTEXT_UNKNOWN, PENDING_REASONS, check_event, check_run, is_domain_pending
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KeyRing
 from federation.rules.streams import ReceivedRun, StreamState, find_latest_timestamp
@@ -58,11 +52,7 @@ class RunApplier:
     quarantined: set[StreamId] = field(default_factory=set)
 
     def advance(
-        self,
-        stream: StreamId,
-        state: StreamState,
-        applied_commit: AppliedCommit,
-        merges: MergeFunctions,
+        self, stream: StreamId, state: StreamState, applied_commit: AppliedCommit, merges: MergeFunctions
     ) -> None:
         """Applies a stream's waiting runs in order, until none remain or one is blocked.
 
@@ -94,9 +84,7 @@ class RunApplier:
             self.blocked.discard(stream)
             return
         applied_count = state.applied + 1 - waiting[0].first_sequence
-        if applied_count > 0 and (
-            latest := find_latest_timestamp(waiting[0].writes[:applied_count])
-        ):
+        if applied_count > 0 and (latest := find_latest_timestamp(waiting[0].writes[:applied_count])):
             state.partial_run_timestamp = latest
         self.blocked.add(stream)
         if reason not in PENDING_REASONS:
@@ -125,9 +113,7 @@ class RunApplier:
         declarations = [
             (run, write)
             for run, write in islice(events, MAX_LOOKAHEAD_EVENTS)
-            if write.aspect == AUTHORITY
-            and not write.term
-            and (limit is None or write.sequence <= limit.last)
+            if write.aspect == AUTHORITY and not write.term and (limit is None or write.sequence <= limit.last)
         ]
         is_discarded = any(each.discards for each in self.validity.restrictions.decisions(stream))
         if not declarations or is_discarded or self._check_declaration(stream, *declarations[-1]):
@@ -154,9 +140,7 @@ class RunApplier:
         own_path = tree.get_path(self.keys.find_domain(self.controller) or "") or ()
         return write.body().parent in own_path[:-1]
 
-    def _check_own_record(
-        self, stream: StreamId, run: ReceivedRun, write: Write, *, is_certified: bool
-    ) -> str:
+    def _check_own_record(self, stream: StreamId, run: ReceivedRun, write: Write, *, is_certified: bool) -> str:
         """Returns why a local authority record must wait, or an empty string.
 
         If a revocation has voided its key or its term, it would create a domain that no other controller has.
@@ -194,9 +178,7 @@ class RunApplier:
                     continue
                 end_sequence, is_certified = segment.last, segment.is_certified
             if is_certified:
-                if not is_local and is_domain_pending(
-                    stream, run.writes[applied_count], self.authority
-                ):
+                if not is_local and is_domain_pending(stream, run.writes[applied_count], self.authority):
                     return "DOMAIN_UNKNOWN"
                 state.record_signing_key("")
             elif is_local:
@@ -204,24 +186,17 @@ class RunApplier:
             elif reason := self._check_signer(stream, state, run, applied_count):
                 return reason
             writes = run.writes[applied_count : end_sequence - base_sequence]
-            if not is_local and (
-                premature := next(self.citations.iter_premature(stream, writes), 0)
-            ):
+            if not is_local and (premature := next(self.citations.iter_premature(stream, writes), 0)):
                 end_sequence = premature - 1
                 if end_sequence == state.applied:
                     return CONTEXT_UNKNOWN
                 writes = writes[: end_sequence - state.applied]
             for write in merges.plain(stream, filter(None, writes), applied_commit):
                 state.applied = write.sequence - 1
-                if not is_local and (
-                    stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)
-                ):
+                if not is_local and (stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)):
                     reason = check_event(stream, write, run.seal, self.keys, self.authority)
                     # Certified events need no grant, which may be lost or void, so neither does their retirement.
-                    is_waived = is_certified and (write.aspect, reason) == (
-                        KEY_RETIREMENT,
-                        KEY_NOT_VALID,
-                    )
+                    is_waived = is_certified and (write.aspect, reason) == (KEY_RETIREMENT, KEY_NOT_VALID)
                     if reason and not is_waived:
                         return reason
                     if self._declares_other_branch(stream, write):
@@ -235,17 +210,10 @@ class RunApplier:
             state.applied = end_sequence
         return ""
 
-    def _check_signer(
-        self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int
-    ) -> str:
+    def _check_signer(self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int) -> str:
         """Checks that the run's key may sign its unapplied events. Returns a rejection reason, or an empty string."""
         reason = check_run(
-            stream,
-            run.seal,
-            run.writes[applied_count],
-            self.keys,
-            self.authority,
-            verified=run.verified,
+            stream, run.seal, run.writes[applied_count], self.keys, self.authority, verified=run.verified
         )
         if not reason:
             state.record_signing_key(run.seal.key_id)

@@ -36,9 +36,7 @@ class StateScan:
         if aspects is None:
             if subject != self._subject or domain != self._domain:
                 prefetched = self._prefetched.get((domain, subject))
-                self._aspects = (
-                    self.state.table.peek(domain, subject) if prefetched is None else prefetched
-                )
+                self._aspects = self.state.table.peek(domain, subject) if prefetched is None else prefetched
                 self._domain, self._subject = domain, subject
             aspects = self._aspects
         return aspects

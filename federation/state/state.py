@@ -40,30 +40,12 @@ from federation.events.incarnations import (
     move_to_generation,
     without_placeholder,
 )
-from federation.events.merge import (
-    Precedence,
-    Siblings,
-    Weight,
-    conflicting_writes,
-    merge,
-    pick_winner,
-    write_weight,
-)
-from federation.rules.acceptance import (
-    BATCH_DECISION_ASPECTS,
-    CONTEXT_UNKNOWN,
-    adopt_genesis,
-    check_granting_write,
-)
+from federation.events.merge import Precedence, Siblings, Weight, conflicting_writes, merge, pick_winner, write_weight
+from federation.rules.acceptance import BATCH_DECISION_ASPECTS, CONTEXT_UNKNOWN, adopt_genesis, check_granting_write
 from federation.rules.authority import AuthorityTable
 from federation.rules.evidence import RejectedRuns
 from federation.rules.keys import KeyRing
-from federation.rules.restrictions import (
-    INVALIDATING_ASPECTS,
-    KnownInvalidations,
-    StreamLimit,
-    decision_stream,
-)
+from federation.rules.restrictions import INVALIDATING_ASPECTS, KnownInvalidations, StreamLimit, decision_stream
 from federation.rules.streams import ReceivedRun, StreamState, decode_run, find_latest_timestamp
 from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
@@ -152,15 +134,9 @@ class FederationState:
         #: Detects events that have been invalidated retroactively.
         self.validity = ValidityChecker(controller, self.keys, self.authority, self.streams)
         self.citations = CitationChecker(
-            self.streams,
-            self.stream_directory,
-            self.authority,
-            self.validity.restrictions,
-            self.keys,
+            self.streams, self.stream_directory, self.authority, self.validity.restrictions, self.keys
         )
-        self._applier = RunApplier(
-            controller, self.keys, self.authority, self.validity, self.voided, self.citations
-        )
+        self._applier = RunApplier(controller, self.keys, self.authority, self.validity, self.voided, self.citations)
         #: Streams to recheck whenever control records change.
         self.blocked = self._applier.blocked
         #: The streams that have a `quarantine_reason`.
@@ -213,11 +189,7 @@ class FederationState:
         for lane in (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY):
             lane_stream = StreamId(stream.domain, stream.origin, lane)
             stream_state = self.streams.get(lane_stream)
-            last_sequence = (
-                stream_state.index.last_sequence_in_commit(offset)
-                if stream_state is not None
-                else None
-            )
+            last_sequence = stream_state.index.last_sequence_in_commit(offset) if stream_state is not None else None
             if last_sequence is not None:
                 positions.append((lane_stream, last_sequence))
         return tuple(positions)
@@ -232,10 +204,7 @@ class FederationState:
         An incarnation ends when an upstream controller revokes its streams, or when a fork repair truncates them.
         """
         revoked = self.validity.restrictions.revoked_incarnation(self.controller)
-        repaired = (
-            without_placeholder(truncation.incarnation)
-            for truncation in self.validity.discovered.truncations
-        )
+        repaired = (without_placeholder(truncation.incarnation) for truncation in self.validity.discovered.truncations)
         return max(FIRST_INCARNATION, revoked and get_waiting_incarnation(revoked), *repaired)
 
     def get_own_incarnation(self, at_least: str = "") -> str:
@@ -277,9 +246,7 @@ class FederationState:
     def can_await_grant(self, origin: Origin) -> bool:
         """Returns whether `origin` is this controller, and sync may return a key grant that a restore has removed."""
         has_parent = bool(self.authority.list_upstream_controllers(self.controller))
-        return origin.controller == self.controller and (
-            has_parent or self.has_lost_generation(origin)
-        )
+        return origin.controller == self.controller and (has_parent or self.has_lost_generation(origin))
 
     def own_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams written by this controller, except audit streams, whose events are not merged."""
@@ -292,9 +259,7 @@ class FederationState:
     def control_offsets_within(self, first_offset: int, last_offset: int) -> frozenset[int]:
         """Returns the offsets from `first_offset` to `last_offset`, inclusive, whose commits contain control events."""
         offsets = self.control_offsets
-        return frozenset(
-            offsets[bisect_left(offsets, first_offset) : bisect_right(offsets, last_offset)]
-        )
+        return frozenset(offsets[bisect_left(offsets, first_offset) : bisect_right(offsets, last_offset)])
 
     def iter_subjects(self, domain: str, kind: str) -> Iterator[str]:
         """Returns the names of all resources of one kind ("nodes", "policies", …) ever written in a domain."""
@@ -328,9 +293,7 @@ class FederationState:
             CorruptLog: If commit offsets or sequence numbers are not consecutive.
         """
         if offset != self.next_offset:
-            raise CorruptLog(
-                f"event log is corrupt: expected commit {self.next_offset}, got commit {offset}"
-            )
+            raise CorruptLog(f"event log is corrupt: expected commit {self.next_offset}, got commit {offset}")
         applied_commit = AppliedCommit(offset)
         if commit.clock < self.clock:
             self.timestamp_caps.handle_clock_regression(self.own_streams(), commit)
@@ -346,13 +309,9 @@ class FederationState:
                 if stream.origin.controller == self.controller:
                     self.reappend_queue.record_dropped(offset, dropped_by, stream, writes)
                 self.dropped.add(stream.domain, writes)
-                self.voided.check_dropped(
-                    stream, writes, truncations.last_in_common(stream, dropped_by)
-                )
+                self.voided.check_dropped(stream, writes, truncations.last_in_common(stream, dropped_by))
                 continue
-            received_run = (
-                prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None
-            )
+            received_run = prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None
             if received_run is None:
                 received_run = decode_run(self.decoder, stream, run)
             self._append_run(stream, run, received_run, commit, applied_commit)
@@ -378,9 +337,7 @@ class FederationState:
         self.next_offset = offset + 1
         return applied_commit
 
-    def _decode_if_authentic(
-        self, stream: StreamId, rejected: event_pb2.QuarantinedRun
-    ) -> Sequence[Write | None]:
+    def _decode_if_authentic(self, stream: StreamId, rejected: event_pb2.QuarantinedRun) -> Sequence[Write | None]:
         """Returns a rejected run's events, or nothing if someone other than their writer could have made them up.
 
         A run that does not continue the local stream cannot be checked against its seal, so the writer must send it.
@@ -397,9 +354,7 @@ class FederationState:
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
             self.reappend_queue.start(commit.offset)
-            self.voided.finish_dropped(
-                stream_from_message(each.stream) for each in repair.truncations
-            )
+            self.voided.finish_dropped(stream_from_message(each.stream) for each in repair.truncations)
             applied_commit.authority_changed = True
         if repair.HasField("reappended"):
             self.reappend_queue.record_progress(repair.reappended.offset, repair.reappended.events)
@@ -430,26 +385,17 @@ class FederationState:
         stream_state.received = run.seal.sequence
         stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
-        hlc_timestamp = max(
-            find_latest_timestamp(received_run.writes),
-            run.removed_stamp if last_write is None else 0,
-        )
+        hlc_timestamp = max(find_latest_timestamp(received_run.writes), run.removed_stamp if last_write is None else 0)
         if last_write is None and run.first_sequence > 1 and is_collapsed(run):
             stream_state.has_chain_gap = True
         stream_state.index.add(
-            stream_state.received,
-            offset,
-            commit.time_ms,
-            received_run.count_by_kind(),
-            hlc_timestamp,
+            stream_state.received, offset, commit.time_ms, received_run.count_by_kind(), hlc_timestamp
         )
         if self.validity.restrictions.affects(stream):
             received_run = received_run.with_events(run.events, previous_hash)
         stream_state.waiting.append(received_run)
         if stream.origin.controller == self.controller:
-            self.timestamp_caps.track_future_copies(
-                stream, run.seal.chain_hash, received_run.writes, commit
-            )
+            self.timestamp_caps.track_future_copies(stream, run.seal.chain_hash, received_run.writes, commit)
         else:
             self.timestamp_caps.track_future_events(
                 stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
@@ -474,9 +420,7 @@ class FederationState:
                 self._advance(other, applied_commit)
         while self._needs_recheck:
             self._needs_recheck = False
-            for blocked_stream in sorted(
-                self.blocked, key=lambda stream_id: (stream_id.lane, stream_id)
-            ):
+            for blocked_stream in sorted(self.blocked, key=lambda stream_id: (stream_id.lane, stream_id)):
                 self._advance(blocked_stream, applied_commit)
 
     def _advance(self, stream: StreamId, applied_commit: AppliedCommit) -> None:
@@ -549,30 +493,20 @@ class FederationState:
         elif aspect == CONFLICT:
             self.conflicts.add_record_event(write)
         elif aspect == CONFIRMATION:
-            applied_commit.keys += self.confirmations.record_confirmation(
-                stream.domain, write.body()
-            )
+            applied_commit.keys += self.confirmations.record_confirmation(stream.domain, write.body())
 
-    def _find_wrongly_superseded(
-        self, stream: StreamId, key: Key, merged: Siblings, siblings: Siblings
-    ) -> None:
+    def _find_wrongly_superseded(self, stream: StreamId, key: Key, merged: Siblings, siblings: Siblings) -> None:
         """Queues or reports the writes that a merge has dropped, although no writer of the `siblings` had seen them."""
         if self.validity.truncations:
             for masked_write in self.validity.find_masked_writes(stream, merged, siblings):
                 self.reappend_queue.masked_writes[key] = masked_write
             for write in merged:
-                if self.validity.is_masked_permanently(
-                    key.domain, write, siblings, is_new=write is merged[-1]
-                ):
+                if self.validity.is_masked_permanently(key.domain, write, siblings, is_new=write is merged[-1]):
                     self.dropped.add(key.domain, (write,))
         is_replaced_locally = stream.origin.controller == self.controller and merged[-1] in siblings
         if is_replaced_locally or key.aspect in ACCUMULATING_ASPECTS:
             return
-        dropped = [
-            each
-            for each in merged
-            if each.origin.controller == self.controller and each not in siblings
-        ]
+        dropped = [each for each in merged if each.origin.controller == self.controller and each not in siblings]
         if not dropped:
             return
         origin = max(each.origin for each in dropped)
@@ -582,12 +516,7 @@ class FederationState:
             self.preempted_writes[key] = (*self.preempted_writes.get(key, ()), *writes)
 
     def _handle_superseded_write(
-        self,
-        stream: StreamId,
-        key: Key,
-        write: Write,
-        siblings: Siblings,
-        applied_commit: AppliedCommit,
+        self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied_commit: AppliedCommit
     ) -> None:
         """Handles a write that is already superseded when it arrives.
 
@@ -626,9 +555,7 @@ class FederationState:
         stream = self.streams.get(StreamId(key.domain, dot.origin, lane))
         return stream is not None and dot.sequence <= stream.applied
 
-    def _apply_control_record(
-        self, stream: StreamId, key: Key, write: Write, applied_commit: AppliedCommit
-    ) -> None:
+    def _apply_control_record(self, stream: StreamId, key: Key, write: Write, applied_commit: AppliedCommit) -> None:
         """Applies a control record's side effects on authority, signing keys and validity.
 
         Blocked streams are rechecked only after the current run, because the record's own stream may be among them.
@@ -673,10 +600,7 @@ class FederationState:
         aspect, body = write.aspect, write.body()
         # After a repair, this controller's decisions about a domain can precede the domain's declaration in the log.
         # They were checked when they were written, and must remain effective.
-        precedes_domain = (
-            stream.origin.controller == self.controller
-            and self.authority.get_path(stream.domain) is None
-        )
+        precedes_domain = stream.origin.controller == self.controller and self.authority.get_path(stream.domain) is None
         needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
         if needs_check and check_granting_write(stream, write, self.keys, self.authority):
             return
@@ -713,12 +637,8 @@ class FederationState:
                 applied_commit.keys.append(key)
         authority_key = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
         record = self.winner(authority_key)
-        if record is not None and record.stamp == self.term_start_timestamps.get(
-            capped_stream.domain
-        ):
-            self.term_start_timestamps[capped_stream.domain] = self.effective_stamp(
-                authority_key, record
-            )
+        if record is not None and record.stamp == self.term_start_timestamps.get(capped_stream.domain):
+            self.term_start_timestamps[capped_stream.domain] = self.effective_stamp(authority_key, record)
             applied_commit.record_authority_change(capped_stream.domain)
         if authority_key in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
             self._update_authority(authority_key, applied_commit)

@@ -125,11 +125,7 @@ class SubjectTable:
     def iter_concurrent_nodes(self, domain: str) -> Iterator[str]:
         """Yields a domain's nodes that have concurrent values. These are always hot."""
         for subject, entry in self._by_domain.get(domain, {}).items():
-            if (
-                type(entry) is dict
-                and subject.startswith("nodes/")
-                and max(map(len, entry.values()), default=0) > 1
-            ):
+            if type(entry) is dict and subject.startswith("nodes/") and max(map(len, entry.values()), default=0) > 1:
                 yield subject
 
     def peek(self, domain: str, subject: str) -> Aspects:
@@ -207,9 +203,7 @@ class SubjectTable:
         A restart passes every node, so the indexes are looked up only once for each domain and kind.
         """
         domains_of_subject = self.domains_of_subject
-        cache: dict[
-            tuple[str, str], tuple[dict[str, Aspects | int], list[str], tuple[str, ...]]
-        ] = {}
+        cache: dict[tuple[str, str], tuple[dict[str, Aspects | int], list[str], tuple[str, ...]]] = {}
         for domain, subject, entry in rows:
             key = domain, subject.partition("/")[0]
             is_new = subject not in domains_of_subject

@@ -48,9 +48,7 @@ def build_cap(
     )
 
 
-def can_cap_stream(
-    table: AuthorityTable, own_domain: str, writer_domain: str | None, stream: StreamId
-) -> bool:
+def can_cap_stream(table: AuthorityTable, own_domain: str, writer_domain: str | None, stream: StreamId) -> bool:
     """Returns whether the controller of `own_domain` may cap the timestamps in `stream`.
 
     The stream must be in that controller's subtree, and must have been written by a downstream controller.
@@ -72,19 +70,12 @@ def caps_for_future_events(
         first_sequence = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
         if first_sequence <= stream_state.received:
             future_range = (first_sequence, stream_state.received)
-            yield (
-                stream,
-                build_cap(stream, future_range, stream_state.chain_hash, ms_to_hlc(time_ms)),
-            )
+            yield (stream, build_cap(stream, future_range, stream_state.chain_hash, ms_to_hlc(time_ms)))
 
 
 def original_time_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
     """Returns the uncorrected time of the events that a pending timestamp cap covers, in Unix milliseconds."""
-    return (
-        hlc_to_ms(record.copied_stamp)
-        or stream_state.index.commit_time_ms(record.last_sequence)
-        or 0
-    )
+    return hlc_to_ms(record.copied_stamp) or stream_state.index.commit_time_ms(record.last_sequence) or 0
 
 
 class TimestampCaps:
@@ -107,12 +98,7 @@ class TimestampCaps:
         return stream
 
     def track_future_events(
-        self,
-        stream: StreamId,
-        chain_hash: bytes,
-        writes: Sequence[Write | None],
-        time_ms: int,
-        hlc_timestamp: int,
+        self, stream: StreamId, chain_hash: bytes, writes: Sequence[Write | None], time_ms: int, hlc_timestamp: int
     ) -> None:
         """Adds a pending cap for any received events whose timestamps are in the future.
 
@@ -124,22 +110,15 @@ class TimestampCaps:
             hlc_timestamp: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
         """
         max_timestamp = max(hlc_timestamp, ms_to_hlc(time_ms + MAX_AHEAD_MS))
-        future_sequences = [
-            write.sequence for write in writes if write is not None and write.stamp > max_timestamp
-        ]
+        future_sequences = [write.sequence for write in writes if write is not None and write.stamp > max_timestamp]
         if not future_sequences:
             return
         self._add_pending(
-            stream,
-            build_cap(stream, future_sequences, chain_hash, max(hlc_timestamp, ms_to_hlc(time_ms))),
+            stream, build_cap(stream, future_sequences, chain_hash, max(hlc_timestamp, ms_to_hlc(time_ms)))
         )
 
     def track_future_copies(
-        self,
-        stream: StreamId,
-        chain_hash: bytes,
-        writes: Sequence[Write | None],
-        commit: event_pb2.Commit,
+        self, stream: StreamId, chain_hash: bytes, writes: Sequence[Write | None], commit: event_pb2.Commit
     ) -> None:
         """Adds a pending cap for events that a move or a repair copied with future timestamps.
 
@@ -153,20 +132,14 @@ class TimestampCaps:
         """
         max_timestamp = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
         timestamps = {
-            write.sequence: write.stamp
-            for write in writes
-            if write is not None and write.stamp > max_timestamp
+            write.sequence: write.stamp for write in writes if write is not None and write.stamp > max_timestamp
         }
         if timestamps:
-            record = build_cap(
-                stream, list(timestamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms))
-            )
+            record = build_cap(stream, list(timestamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms)))
             record.copied_stamp = max(timestamps.values())
             self._add_pending(stream, record)
 
-    def handle_clock_regression(
-        self, local_streams: Mapping[StreamId, StreamState], commit: event_pb2.Commit
-    ) -> None:
+    def handle_clock_regression(self, local_streams: Mapping[StreamId, StreamState], commit: event_pb2.Commit) -> None:
         """Updates the pending caps on local streams when a commit's clock is lower than the previous commit's.
 
         Either the clock used to be ahead or it is now behind, so events dated after the commit may need a cap. Events
@@ -176,9 +149,7 @@ class TimestampCaps:
         time_ms = min(commit.time_ms, hlc_to_ms(commit.clock))
         for stream, stream_state in local_streams.items():
             pending_records = [
-                record
-                for record in self.uncapped.pop(stream, ())
-                if original_time_ms(stream_state, record) > time_ms
+                record for record in self.uncapped.pop(stream, ()) if original_time_ms(stream_state, record) > time_ms
             ]
             if pending_records:
                 self.uncapped[stream] = pending_records
@@ -212,13 +183,9 @@ class TimestampCaps:
         else:
             pending_records[-1].last_sequence = record.last_sequence
             pending_records[-1].received_stamp = record.received_stamp
-            pending_records[-1].copied_stamp = max(
-                pending_records[-1].copied_stamp, record.copied_stamp
-            )
+            pending_records[-1].copied_stamp = max(pending_records[-1].copied_stamp, record.copied_stamp)
 
-    def _remove_covered(
-        self, stream: StreamId, first_sequence: int, last_sequence: int, cap: int
-    ) -> None:
+    def _remove_covered(self, stream: StreamId, first_sequence: int, last_sequence: int, cap: int) -> None:
         """Removes the pending timestamp caps that are redundant now that the given cap has been recorded."""
         pending_records = self.uncapped.get(stream)
         if pending_records is None:

@@ -11,14 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from federation.events.aliases import resolve_alias
-from federation.events.aspects import (
-    AUDIT,
-    AUTHORITY,
-    DROPPED_EVENTS,
-    KEY_GRANT,
-    MEMBERSHIP_COPY,
-    POLICY_REVISION,
-)
+from federation.events.aspects import AUDIT, AUTHORITY, DROPPED_EVENTS, KEY_GRANT, MEMBERSHIP_COPY, POLICY_REVISION
 from federation.events.causality import CausalContext, covers, join
 from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import (
@@ -87,9 +80,7 @@ class VoidedEvents:
         copies = self.copies.setdefault(domain, [])
         if copies[-1:] != [b""] and ciphertext not in copies:
             size_bytes = sum(map(len, copies)) + len(ciphertext)
-            copies.append(
-                ciphertext if len(copies) < MAX_COPIES and size_bytes <= MAX_COPY_BYTES else b""
-            )
+            copies.append(ciphertext if len(copies) < MAX_COPIES and size_bytes <= MAX_COPY_BYTES else b"")
 
     def add_unapplied(self, stream: StreamId, stream_state: StreamState) -> None:
         """Tracks a stream's stored events that are neither applied nor tracked yet."""
@@ -125,9 +116,7 @@ class VoidedEvents:
             if not is_checked:
                 self._note_if_missing(key, dot)
 
-    def check_dropped(
-        self, stream: StreamId, writes: Iterable[Write | None], common_sequence: int
-    ) -> None:
+    def check_dropped(self, stream: StreamId, writes: Iterable[Write | None], common_sequence: int) -> None:
         """Notes the missing writes up to `common_sequence` that were superseded by events dropped in a fork repair.
 
         Only the same stream matters, because pruning keeps each stream's last write to a key.
@@ -166,22 +155,16 @@ class VoidedEvents:
             grant_count = len(self.grants)
             for stream, stream_state in sorted(blocked.items()):
                 awaited = _list_awaited_grants(stream, stream_state.waiting_reason, tree)
-                if not self.grants.isdisjoint(awaited) or (
-                    awaited and stream.domain in tree.retired
-                ):
+                if not self.grants.isdisjoint(awaited) or (awaited and stream.domain in tree.retired):
                     self.add_unapplied(stream, stream_state)
 
     def serialize(self) -> bytes:
         """Serializes everything for a checkpoint. The result changes only with `events.change_count`."""
-        stored = snapshot_pb2.VoidedEvents(
-            grants=sorted(self.grants), revisions=sorted(self._revisions)
-        )
+        stored = snapshot_pb2.VoidedEvents(grants=sorted(self.grants), revisions=sorted(self._revisions))
         stored.events.MergeFromString(self.events.serialize())
         for stream, sequence in self.streams.items():
             stored.streams.add(
-                stream=stream_to_message(stream),
-                last_sequence=sequence,
-                pruned=stream in self._pruned_streams,
+                stream=stream_to_message(stream), last_sequence=sequence, pruned=stream in self._pruned_streams
             )
         for (domain, subject, aspect), context in self.missing_predecessors.items():
             stored.missing_predecessors.add(

@@ -104,8 +104,7 @@ class CheckpointRecorder:
         self._stream_numbers = stream_numbers
         self._dirty_streams.clear()
         self._stored_page_counts = {
-            stream: stream_state.index.closed_page_count
-            for stream, stream_state in state.streams.items()
+            stream: stream_state.index.closed_page_count for stream, stream_state in state.streams.items()
         }
         self._waiting = {
             stream: {run.seal.sequence for run in stream_state.waiting}
@@ -119,8 +118,7 @@ class CheckpointRecorder:
         self._stored_offset_count = len(state.control_offsets)
         self._stored_conflict_count = state.conflicts.records_seen
         self._unrecorded_conflicts = {
-            conflict_id: _get_value_counts(conflict)
-            for conflict_id, conflict in state.conflicts.unrecorded.items()
+            conflict_id: _get_value_counts(conflict) for conflict_id, conflict in state.conflicts.unrecorded.items()
         }
         self._open_conflicts = dict(state.conflicts.open_keys)
         self._confirmations_version = state.confirmations.change_count
@@ -185,14 +183,11 @@ class CheckpointRecorder:
         """Drops the collected stream index pages from memory. Call this only when all collected changes are stored."""
         for stream in self._streams_to_evict:
             self._state.streams[stream].index.evict(
-                self._stored_page_counts[stream],
-                bind_page_loader(load_page, self._stream_numbers[stream]),
+                self._stored_page_counts[stream], bind_page_loader(load_page, self._stream_numbers[stream])
             )
         self._streams_to_evict.clear()
 
-    def _put_stream(
-        self, delta: CheckpointDelta, stream: StreamId, stream_state: StreamState
-    ) -> None:
+    def _put_stream(self, delta: CheckpointDelta, stream: StreamId, stream_state: StreamState) -> None:
         stream_number = self._stream_numbers.setdefault(stream, len(self._stream_numbers))
         delta.put[f"stream/{stream_number:08}"] = snapshot_pb2.StoredPosition(
             stream=stream_to_message(stream),
@@ -220,16 +215,13 @@ class CheckpointRecorder:
     def _put_sums(self, delta: CheckpointDelta, section: Section) -> None:
         sums, name = self._state.digests.sections[section], f"{int(section.lane)}/{section.domain}"
         delta.put[f"sums/{name}"] = snapshot_pb2.StoredSums(
-            values={str(aspect): total for aspect, total in sums.values.items()},
-            ranking_records=sums.ranking_records,
+            values={str(aspect): total for aspect, total in sums.values.items()}, ranking_records=sums.ranking_records
         ).SerializeToString(deterministic=True)
         if sums.winners_version != self._winners_versions.get(section, 0):
             self._winners_versions[section] = sums.winners_version
             delta.encode[f"concurrent/{name}"] = partial(_encode_keys, list(sums.winners))
 
-    def _put_index(
-        self, delta: CheckpointDelta, stream: StreamId, index: StreamIndex, stream_number: int
-    ) -> None:
+    def _put_index(self, delta: CheckpointDelta, stream: StreamId, index: StreamIndex, stream_number: int) -> None:
         delta.encode[f"index/{stream_number:08}"] = partial(pack_columns, index.copy_tail())
         stored_count, page_count = self._stored_page_counts.get(stream, 0), index.closed_page_count
         if stored_count == page_count:
@@ -243,11 +235,7 @@ class CheckpointRecorder:
         self._streams_to_evict.add(stream)
 
     def _put_waiting(
-        self,
-        delta: CheckpointDelta,
-        stream: StreamId,
-        stream_state: StreamState,
-        stream_number: int,
+        self, delta: CheckpointDelta, stream: StreamId, stream_state: StreamState, stream_number: int
     ) -> None:
         """Updates the checkpoint's copy of the stream's received but unapplied runs."""
         stored_sequences = self._waiting.pop(stream, set())
@@ -304,47 +292,35 @@ class CheckpointRecorder:
             ).SerializeToString()
         self._stored_conflict_count = conflicts.records_seen
         value_counts = {
-            conflict_id: _get_value_counts(conflict)
-            for conflict_id, conflict in conflicts.unrecorded.items()
+            conflict_id: _get_value_counts(conflict) for conflict_id, conflict in conflicts.unrecorded.items()
         }
         if value_counts != self._unrecorded_conflicts:
             for conflict_id, counts in value_counts.items():
                 if self._unrecorded_conflicts.get(conflict_id) != counts:
-                    delta.put[f"due/{conflict_id}"] = _encode_unrecorded_conflict(
-                        conflicts.unrecorded[conflict_id]
-                    )
+                    delta.put[f"due/{conflict_id}"] = _encode_unrecorded_conflict(conflicts.unrecorded[conflict_id])
             delta.dropped.extend(
-                f"due/{entry_id}"
-                for entry_id in self._unrecorded_conflicts.keys() - value_counts.keys()
+                f"due/{entry_id}" for entry_id in self._unrecorded_conflicts.keys() - value_counts.keys()
             )
             self._unrecorded_conflicts = value_counts
         if conflicts.open_keys != self._open_conflicts:
             self._open_conflicts = dict(conflicts.open_keys)
-            keys = [
-                _get_conflict_key(entry_id, key) for key, entry_id in self._open_conflicts.items()
-            ]
+            keys = [_get_conflict_key(entry_id, key) for key, entry_id in self._open_conflicts.items()]
             delta.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
 
     def _put_requests(self, delta: CheckpointDelta) -> None:
         requests = self._state.requests
         if requests.total_count == self._stored_request_count:
             return
-        start_index = max(
-            self._stored_request_count // REQUESTS_PER_PART * REQUESTS_PER_PART,
-            requests.evicted_count,
-        )
+        start_index = max(self._stored_request_count // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.evicted_count)
         entries = requests.newest_entries(requests.total_count - start_index)
-        for first_index, end_index in _part_ranges(
-            start_index, requests.total_count, REQUESTS_PER_PART
-        ):
+        for first_index, end_index in _part_ranges(start_index, requests.total_count, REQUESTS_PER_PART):
             batch = entries[first_index - start_index : end_index - start_index]
             name = f"requests/{first_index // REQUESTS_PER_PART:012}"
             delta.encode[name] = partial(_encode_requests_part, requests, first_index, batch)
         self._stored_request_count = requests.total_count
         evicted_parts = requests.evicted_count // REQUESTS_PER_PART
         delta.dropped.extend(
-            f"requests/{part_index:012}"
-            for part_index in range(self._requests_dropped, evicted_parts)
+            f"requests/{part_index:012}" for part_index in range(self._requests_dropped, evicted_parts)
         )
         self._requests_dropped = evicted_parts
 
@@ -353,9 +329,7 @@ class CheckpointRecorder:
         if total_count == self._stored_audit_count:
             return
         evicted_count = total_count - len(audits)
-        start_index = max(
-            self._stored_audit_count // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count
-        )
+        start_index = max(self._stored_audit_count // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count)
         entries = [*islice(reversed(audits), total_count - start_index)][::-1]
         for first_index, end_index in _part_ranges(start_index, total_count, AUDITS_PER_PART):
             batch = entries[first_index - start_index : end_index - start_index]
@@ -363,9 +337,7 @@ class CheckpointRecorder:
             delta.encode[name] = partial(_encode_audit_part, first_index, batch)
         self._stored_audit_count = total_count
         evicted_parts = evicted_count // AUDITS_PER_PART
-        delta.dropped.extend(
-            f"audit/{part_index:012}" for part_index in range(self._audits_dropped, evicted_parts)
-        )
+        delta.dropped.extend(f"audit/{part_index:012}" for part_index in range(self._audits_dropped, evicted_parts))
         self._audits_dropped = evicted_parts
 
 
@@ -381,9 +353,7 @@ def _format_page_name(stream_number: int, page: int) -> str:
 def _part_starts(written_count: int, end_index: int, part_size: int) -> range:
     """Returns the start indexes of the parts that contain the entries from `written_count` to `end_index`."""
     return (
-        range(written_count // part_size * part_size, end_index, part_size)
-        if end_index > written_count
-        else range(0)
+        range(written_count // part_size * part_size, end_index, part_size) if end_index > written_count else range(0)
     )
 
 
@@ -432,9 +402,7 @@ def _encode_audit_part(first_index: int, entries: Sequence[AuditItem]) -> bytes:
 
 
 def _get_orphan_part_name(key: Key, write: Write) -> str:
-    return "/".join(
-        ("orphan", key.domain, *write.origin, key.aspect.lane.name, str(write.sequence))
-    )
+    return "/".join(("orphan", key.domain, *write.origin, key.aspect.lane.name, str(write.sequence)))
 
 
 def _encode_authorities(state: FederationState) -> bytes:
@@ -447,8 +415,7 @@ def _encode_authorities(state: FederationState) -> bytes:
         bounds=_invalidations_to_message(state.validity.discovered),
         foreknown=_invalidations_to_message(state.validity.preloaded),
         # The reappend queue is not checkpointed, and can be recovered only by replaying the log.
-        outdated=state.validity.needs_rebuild
-        or bool(state.reappend_queue or state.preempted_writes),
+        outdated=state.validity.needs_rebuild or bool(state.reappend_queue or state.preempted_writes),
         root_chain=signing_key_pb2.RootChain(successions=state.keys.roots.successions),
         genesis_hash=state.keys.roots.genesis_hash,
     ).SerializeToString()
@@ -474,9 +441,7 @@ def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2
                 incarnation=truncation.incarnation,
                 peer=truncation.peer,
             )
-            for truncation in sorted(
-                invalidations.truncations, key=lambda entry: (entry.offset, entry.stream)
-            )
+            for truncation in sorted(invalidations.truncations, key=lambda entry: (entry.offset, entry.stream))
         ],
     )
 
@@ -497,15 +462,11 @@ def _encode_confirmations(confirmations: Confirmations) -> bytes:
                 stream=stream_to_message(stream),
                 reached=confirmations.confirmed_sequences.get(stream, 0),
                 waiting=[
-                    snapshot_pb2.UnconfirmedWrite(
-                        subject=key.subject, aspect=key.aspect, sequence=sequence
-                    )
+                    snapshot_pb2.UnconfirmedWrite(subject=key.subject, aspect=key.aspect, sequence=sequence)
                     for key, sequence in confirmations.unconfirmed.get(stream, {}).items()
                 ],
             )
-            for stream in sorted(
-                confirmations.confirmed_sequences.keys() | confirmations.unconfirmed.keys()
-            )
+            for stream in sorted(confirmations.confirmed_sequences.keys() | confirmations.unconfirmed.keys())
         ]
     ).SerializeToString()
 
@@ -522,9 +483,7 @@ def _encode_timestamp_caps(state: FederationState) -> bytes:
 
 
 def _get_conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
-    return snapshot_pb2.ConflictKey(
-        conflict_id=conflict_id, domain=key.domain, subject=key.subject, aspect=key.aspect
-    )
+    return snapshot_pb2.ConflictKey(conflict_id=conflict_id, domain=key.domain, subject=key.subject, aspect=key.aspect)
 
 
 def _encode_keys(keys: Sequence[Key]) -> bytes:

@@ -30,9 +30,7 @@ from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import authority_pb2
 
 
-def restore(
-    state: FederationState, parts: Mapping[str, bytes], load_page: PageLoader
-) -> dict[StreamId, int]:
+def restore(state: FederationState, parts: Mapping[str, bytes], load_page: PageLoader) -> dict[StreamId, int]:
     """Loads a checkpoint into a new state, and returns the stream numbers used in part names.
 
     `parts` may omit the stream index pages, which the state reads later through `load_page`.
@@ -47,9 +45,7 @@ def restore(
 
 
 class _Restorer:
-    def __init__(
-        self, state: FederationState, parts: Mapping[str, bytes], load_page: PageLoader
-    ) -> None:
+    def __init__(self, state: FederationState, parts: Mapping[str, bytes], load_page: PageLoader) -> None:
         self._state = state
         self._parts = parts
         self._load_page = load_page
@@ -102,9 +98,7 @@ class _Restorer:
             for grant in part.grants:
                 state.keys.add_grant(grant)
             state.validity.preload(_invalidations_from_message(part.foreknown))
-            state.validity.restore(
-                _invalidations_from_message(part.bounds), needs_rebuild=part.outdated
-            )
+            state.validity.restore(_invalidations_from_message(part.bounds), needs_rebuild=part.outdated)
 
     def _restore_streams(self) -> dict[StreamId, int]:
         state = self._state
@@ -138,9 +132,7 @@ class _Restorer:
                 state.evidence[stream_from_message(evidence.stream)] = runs
         return stream_numbers
 
-    def _restore_index(
-        self, stream_number: int, position: snapshot_pb2.StoredPosition
-    ) -> StreamIndex:
+    def _restore_index(self, stream_number: int, position: snapshot_pb2.StoredPosition) -> StreamIndex:
         tail = unpack_columns(self._parts[f"index/{stream_number:08}"])
         bounds = (
             unpack_columns(self._parts[f"bounds/{stream_number:08}/{first:012}"])
@@ -148,13 +140,8 @@ class _Restorer:
         )
         index = StreamIndex.restore(tail, bounds, bind_page_loader(self._load_page, stream_number))
         last_sequence = index.last_sequence(len(index) - 1) if index else 0
-        if (index.closed_page_count, last_sequence) != (
-            position.index_page_count,
-            position.received,
-        ):
-            raise CorruptStore(
-                f"the index of stream {stream_number} in the checkpoint does not match its position"
-            )
+        if (index.closed_page_count, last_sequence) != (position.index_page_count, position.received):
+            raise CorruptStore(f"the index of stream {stream_number} in the checkpoint does not match its position")
         return index
 
     def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
@@ -187,8 +174,7 @@ class _Restorer:
                 stream = stream_from_message(part.stream)
                 if part.ranges:
                     timestamp_caps.ranges[stream] = [
-                        (cap.first_sequence, cap.last_sequence, cap.received_stamp)
-                        for cap in part.ranges
+                        (cap.first_sequence, cap.last_sequence, cap.received_stamp) for cap in part.ranges
                     ]
                 if part.unadmitted:
                     timestamp_caps.uncapped[stream] = list(part.unadmitted)
@@ -236,9 +222,7 @@ class _Restorer:
                     confirmations.confirmed_sequences[stream] = part.reached
                 if part.waiting:
                     confirmations.unconfirmed[stream] = {
-                        Key(
-                            stream.domain, write.subject, aspect_by_name(write.aspect)
-                        ): write.sequence
+                        Key(stream.domain, write.subject, aspect_by_name(write.aspect)): write.sequence
                         for write in part.waiting
                     }
 
@@ -251,12 +235,7 @@ class _Restorer:
             for request in part.requests:
                 stream = streams[request.stream]
                 outcome = RequestOutcome(
-                    request.subject,
-                    request.aspect,
-                    stream,
-                    request.sequence,
-                    request.offset,
-                    request.request_digest,
+                    request.subject, request.aspect, stream, request.sequence, request.offset, request.request_digest
                 )
                 requests.restore(request.digest, outcome)
 
@@ -273,8 +252,7 @@ class _Restorer:
     def _decode_dots(self, messages: Iterable[Any]) -> tuple[Dot, ...]:
         intern_origin = self._state.decoder.intern_origin
         return tuple(
-            Dot(intern_origin(message.controller, message.incarnation), message.sequence)
-            for message in messages
+            Dot(intern_origin(message.controller, message.incarnation), message.sequence) for message in messages
         )
 
 
@@ -297,9 +275,7 @@ def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations
             entry.truncation.dropped_hash,
             entry.incarnation,
             entry.peer,
-            entry.truncation.adopted_offset
-            if entry.truncation.HasField("adopted_offset")
-            else None,
+            entry.truncation.adopted_offset if entry.truncation.HasField("adopted_offset") else None,
             entry.truncation.last_seal.SerializeToString(),
         )
         for entry in part.truncations

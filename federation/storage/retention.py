@@ -120,8 +120,7 @@ class SupersededEventFinder:
                 if not (event.resolves or event.unconfirmed or aspect.grow_only):
                     self.events.setdefault(stream, set()).add(sequence)
             elif event.own_seen and (
-                has_seen(successor, writer, sequence)
-                or not has_seen(successor, writer, event.own_seen)
+                has_seen(successor, writer, sequence) or not has_seen(successor, writer, event.own_seen)
             ):
                 contexts[key] = context
 
@@ -170,11 +169,7 @@ def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) ->
     if all(map(is_pruned, remaining_events)):
         remaining_events = [PRUNED_EVENT] * len(events)
     return event_pb2.Run(
-        stream=run.stream,
-        first_sequence=first,
-        events=remaining_events,
-        seal=run.seal,
-        removed_stamp=removed_stamp,
+        stream=run.stream, first_sequence=first, events=remaining_events, seal=run.seal, removed_stamp=removed_stamp
     )
 
 

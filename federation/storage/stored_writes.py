@@ -33,8 +33,7 @@ def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
 def unpack_writes(stored: snapshot_pb2.StoredWrites, decoder: EventDecoder) -> list[Write]:
     """Unpacks writes in their original order. Raises `CorruptStore` if an entry is invalid."""
     origins = [
-        decoder.intern_origin(stored_origin.controller, stored_origin.incarnation)
-        for stored_origin in stored.origins
+        decoder.intern_origin(stored_origin.controller, stored_origin.incarnation) for stored_origin in stored.origins
     ]
     writes = []
     for entry in stored.writes:
@@ -52,9 +51,7 @@ def unpack_writes(stored: snapshot_pb2.StoredWrites, decoder: EventDecoder) -> l
 
 def pack_aspects(aspects: Aspects) -> bytes:
     """Packs all current values of one subject in one domain."""
-    return pack_writes(
-        write for siblings in aspects.values() for write in siblings
-    ).SerializeToString()
+    return pack_writes(write for siblings in aspects.values() for write in siblings).SerializeToString()
 
 
 def unpack_aspects(data: bytes, decoder: EventDecoder) -> Aspects:

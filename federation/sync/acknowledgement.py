@@ -81,13 +81,7 @@ class Acknowledgements:
     """The acknowledgements sent and received in one session by the controller of `domain`."""
 
     def __init__(
-        self,
-        state: FederationState,
-        domain: str,
-        scope: LinkScope,
-        outbox: Outbox,
-        *,
-        stores_blobs: bool,
+        self, state: FederationState, domain: str, scope: LinkScope, outbox: Outbox, *, stores_blobs: bool
     ) -> None:
         #: The highest sequence number in each stream that the peer has acknowledged.
         self.acked: dict[StreamId, int] = {}
@@ -131,8 +125,7 @@ class Acknowledgements:
                 positions[stream] = sequence
         if ack.durable_at == peer_domain:
             newly_acked = sum(
-                max(0, position - self.acked.get(stream_id, 0))
-                for stream_id, position in positions.items()
+                max(0, position - self.acked.get(stream_id, 0)) for stream_id, position in positions.items()
             )
             self._rate.add(newly_acked, now_ms)
             for stream, sequence in positions.items():
@@ -174,9 +167,7 @@ class Acknowledgements:
         rate_events_per_s, end_offset = self._rate.rate_events_per_s, self._state.next_offset
         if self._debt_free_offset == end_offset:
             return sync_debt(None, {}, rate_events_per_s, now_ms)
-        debt = compute_sync_debt(
-            self._scope, self.acked, self._is_unacknowledged, rate_events_per_s, now_ms
-        )
+        debt = compute_sync_debt(self._scope, self.acked, self._is_unacknowledged, rate_events_per_s, now_ms)
         if not debt.events and self._scope.peer:
             self._debt_free_offset = end_offset
         return debt
@@ -213,24 +204,17 @@ class Acknowledgements:
         subtree_positions = {
             stream: sequence
             for stream, sequence in positions.items()
-            if authority_table.is_within(stream.domain, child_domain)
-            and self._scope.is_unambiguous(stream.domain)
+            if authority_table.is_within(stream.domain, child_domain) and self._scope.is_unambiguous(stream.domain)
         }
         return self._build_frames(domain, subtree_positions)
 
-    def _build_frames(
-        self, durable_at: str, positions: Mapping[StreamId, int]
-    ) -> list[sync_pb2.Frame]:
+    def _build_frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
         acks = [
             sync_pb2.StreamAck(stream=stream_to_message(stream), sequence=sequence)
             for stream, sequence in positions.items()
         ]
-        pages = [
-            acks[i : i + POSITIONS_PER_FRAME] for i in range(0, len(acks), POSITIONS_PER_FRAME)
-        ]
-        return [
-            sync_pb2.Frame(ack=sync_pb2.Ack(durable_at=durable_at, streams=page)) for page in pages
-        ]
+        pages = [acks[i : i + POSITIONS_PER_FRAME] for i in range(0, len(acks), POSITIONS_PER_FRAME)]
+        return [sync_pb2.Frame(ack=sync_pb2.Ack(durable_at=durable_at, streams=page)) for page in pages]
 
     def _last_valid_sequence(self, stream: StreamId) -> int:
         """Returns the highest sequence number that the peer will accept. Peers reject revoked events."""

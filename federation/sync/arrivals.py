@@ -21,10 +21,7 @@ def find_positions_before(
     for stream, (last_valid, _) in positions.items():
         sequence = yield from _find_last_before(state, stream, time_ms)
         if sequence < last_valid:
-            positions[stream] = (
-                sequence,
-                (yield from get_chain_hash(state, stream, sequence)) or b"",
-            )
+            positions[stream] = (sequence, (yield from get_chain_hash(state, stream, sequence)) or b"")
     return positions
 
 

@@ -87,9 +87,7 @@ class BundleForkDetector:
         self._awaiting_revocation: set[StreamId] = set()
 
     def start(
-        self,
-        positions: Iterable[sync_pb2.StreamPosition],
-        rejected_versions: Iterable[RejectedVersion],
+        self, positions: Iterable[sync_pb2.StreamPosition], rejected_versions: Iterable[RejectedVersion]
     ) -> LogQuery[None]:
         """Compares the manifest's stream positions with the local log. `rejected_versions` lists rejected forks."""
         state, scope = self._state, self._scope
@@ -105,9 +103,7 @@ class BundleForkDetector:
             # After a rollback, this controller may not know a domain in which it has written.
             may_be_unknown = self._peer_is_parent or self._is_current(stream)
             is_in_scope = scope.is_unambiguous if may_be_unknown else scope.is_shared
-            if not (is_local_decision and is_in_scope(stream.domain)) or (
-                yield from has_position(state, head)
-            ):
+            if not (is_local_decision and is_in_scope(stream.domain)) or (yield from has_position(state, head)):
                 continue
             if head.chain_hash in rejected_ends:
                 self._reject(head, rejected_ends[head.chain_hash])
@@ -122,9 +118,7 @@ class BundleForkDetector:
 
         It is empty if there is none, and for a child's manifest, because a child must present the signed events.
         """
-        incarnations = (
-            stream.origin.incarnation for stream in self._heads if self._is_current(stream)
-        )
+        incarnations = (stream.origin.incarnation for stream in self._heads if self._is_current(stream))
         return max(incarnations, default="") if self._peer_is_parent else ""
 
     def _is_current(self, stream: StreamId) -> bool:
@@ -155,8 +149,7 @@ class BundleForkDetector:
         void_forks = {
             stream: 0
             for stream, head in self._heads.items()
-            if (limit := state.limit(stream))
-            and head.sequence <= limit.last <= state.received(stream)
+            if (limit := state.limit(stream)) and head.sequence <= limit.last <= state.received(stream)
         }
         return void_forks | {stream: fork.last_sequence for stream, fork in self.rejected.items()}
 
@@ -178,9 +171,7 @@ class BundleForkDetector:
                 and matches_seal(previous_hash, run)
                 and (yield from _is_run_end(state, stream, run.first_sequence - 1))
             ):
-                self._versions[stream] = _StreamFork(
-                    PeerPosition(stream, run.first_sequence - 1, previous_hash)
-                )
+                self._versions[stream] = _StreamFork(PeerPosition(stream, run.first_sequence - 1, previous_hash))
         fork = self._versions[stream]
         if fork is None or fork.size_bytes >= MAX_FORK_BYTES:
             return
@@ -195,9 +186,7 @@ class BundleForkDetector:
         fork.runs.append(run)
         # Common events must not fill the buffer before the fork starts. They all belong to one local run, which limits
         # their number. If that run is pruned, only a trusted signature shows that the peer has not inflated them.
-        if not (
-            is_common and state.limit(stream) is None and state.keys.is_seal_valid(stream, run.seal)
-        ):
+        if not (is_common and state.limit(stream) is None and state.keys.is_seal_valid(stream, run.seal)):
             fork.size_bytes += run.ByteSize()
 
     def compare(self, wall_ms: int = 0) -> Generator[int | event_pb2.Run, Any, ForkResult]:
@@ -211,12 +200,7 @@ class BundleForkDetector:
             for stream, fork in forks.items()
         ]
         search = compare(
-            self._state,
-            self._incarnation,
-            self._scope.peer,
-            ends,
-            peer_is_parent=self._peer_is_parent,
-            wall_ms=wall_ms,
+            self._state, self._incarnation, self._scope.peer, ends, peer_is_parent=self._peer_is_parent, wall_ms=wall_ms
         )
         reply: Any = None
         try:
@@ -239,10 +223,7 @@ class BundleForkDetector:
         """Whether the manifest indicates a rollback or fork, but the volume is missing the events that prove it."""
         if self._peer_is_parent:
             return any(
-                fork is None
-                and (
-                    stream in self._mismatched or stream.origin.controller == self._state.controller
-                )
+                fork is None and (stream in self._mismatched or stream.origin.controller == self._state.controller)
                 for stream, fork in self._versions.items()
             )
         return any(
@@ -265,21 +246,15 @@ class BundleForkDetector:
         lost_streams = self._heads.keys() - self._versions.keys()
         if self._peer_is_parent:
             own = self._scope.own_domain, self._scope.own_controller
-            lost_streams = {
-                each for each in lost_streams if (each.domain, each.origin.controller) == own
-            }
+            lost_streams = {each for each in lost_streams if (each.domain, each.origin.controller) == own}
         return self._contradicts_parent or any(
-            stream.lane is Lane.CONTROL
-            and self._state.limit(stream) is None
-            and self._scope.is_shared(stream.domain)
+            stream.lane is Lane.CONTROL and self._state.limit(stream) is None and self._scope.is_shared(stream.domain)
             for stream in lost_streams
         )
 
     def _reject(self, head: PeerPosition, last_sequence: int) -> None:
         position = sync_pb2.StreamPosition(
-            stream=stream_to_message(head.stream),
-            sequence=head.sequence,
-            chain_hash=head.chain_hash,
+            stream=stream_to_message(head.stream), sequence=head.sequence, chain_hash=head.chain_hash
         )
         self.rejected[head.stream] = RejectedVersion(head=position, last_sequence=last_sequence)
 
@@ -288,9 +263,7 @@ def _is_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQ
     return (yield from read_seal(state, stream, sequence)).sequence == sequence
 
 
-def _answer_find_fork(
-    forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFork
-) -> sync_pb2.ForkFound:
+def _answer_find_fork(forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFork) -> sync_pb2.ForkFound:
     """Answers a fork search query on the peer's behalf, using the events in its bundle."""
     response = sync_pb2.ForkFound()
     for entry in query.streams:
@@ -303,14 +276,10 @@ def _answer_find_fork(
     return response
 
 
-def _answer_show_run(
-    forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowRun
-) -> sync_pb2.RunShown:
+def _answer_show_run(forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowRun) -> sync_pb2.RunShown:
     """Returns the requested event run from the peer's bundle."""
     fork, after_sequence = forks[stream_from_message(query.after.stream)], query.after.sequence
-    return sync_pb2.RunShown(
-        run=trim_run(fork.runs[fork.find_index(after_sequence + 1)], after_sequence)
-    )
+    return sync_pb2.RunShown(run=trim_run(fork.runs[fork.find_index(after_sequence + 1)], after_sequence))
 
 
 def plan_bundle_truncations(

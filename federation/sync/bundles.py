@@ -48,11 +48,7 @@ class BundleSelection:
             return stream in selected
 
         self._outbox = Outbox(
-            state,
-            is_still_selected,
-            0,
-            max_deferred_bytes=None,
-            needs_arrival_times=needs_arrival_times,
+            state, is_still_selected, 0, max_deferred_bytes=None, needs_arrival_times=needs_arrival_times
         )
         for stream, sequence in peer_positions.items():
             self._outbox.record_peer_position(stream, min(sequence, state.received(stream)))
@@ -69,18 +65,14 @@ class BundleSelection:
 
     def add_commits(self, read_request: ReadLog, commits: Sequence[event_pb2.Commit]) -> None:
         """Adds the commits that a log read returned."""
-        self._outbox.add_commits(
-            read_request, [commit for commit in commits if commit.offset < self._end_offset]
-        )
+        self._outbox.add_commits(read_request, [commit for commit in commits if commit.offset < self._end_offset])
 
     def runs(self) -> Iterator[event_pb2.Run]:
         """Removes and yields the runs that are ready to be written."""
         return self._outbox.ready_runs()
 
 
-def stream_positions(
-    state: FederationState, is_selected: Callable[[StreamId], bool]
-) -> list[sync_pb2.StreamPosition]:
+def stream_positions(state: FederationState, is_selected: Callable[[StreamId], bool]) -> list[sync_pb2.StreamPosition]:
     """Returns the positions of the streams selected by `is_selected`, in a stable order.
 
     A stream that contradicts its revocation is left out, so that the peer sends the valid version.
@@ -158,22 +150,15 @@ class BundleChecker:
             return RunStatus.OUT_OF_SCOPE
         if not self._scope.is_unambiguous(stream.domain):
             self.declined_events += len(run.events)
-            self.has_new_collision |= not is_declined(
-                self._state, self._scope.child_domain, stream.domain
-            )
+            self.has_new_collision |= not is_declined(self._state, self._scope.child_domain, stream.domain)
             return RunStatus.DECLINED
         bundle_head = self._heads.get(stream)
-        received_sequence, chain_hash = bundle_head or (
-            self._state.received(stream),
-            self._state.chain_hash(stream),
-        )
+        received_sequence, chain_hash = bundle_head or (self._state.received(stream), self._state.chain_hash(stream))
         if run.seal.sequence <= received_sequence:
             matches_log = run.seal.sequence < received_sequence or run.seal.chain_hash == chain_hash
             return RunStatus.APPLIED if matches_log else RunStatus.ROLLBACK
         if run.first_sequence > received_sequence + 1:
-            self.missing.setdefault(
-                stream, MissingRange(stream, received_sequence + 1, run.first_sequence - 1)
-            )
+            self.missing.setdefault(stream, MissingRange(stream, received_sequence + 1, run.first_sequence - 1))
             self.events_after_gaps += len(run.events)
             return RunStatus.GAP
         if bundle_head is None:
@@ -235,9 +220,7 @@ class SecondPassVerifier:
         )
 
 
-def clamp_peer_positions(
-    positions: Iterable[sync_pb2.StreamPosition], state: FederationState
-) -> dict[StreamId, int]:
+def clamp_peer_positions(positions: Iterable[sync_pb2.StreamPosition], state: FederationState) -> dict[StreamId, int]:
     """Returns a peer's claimed positions, clamped to the local log.
 
     A position is omitted if it is at the end of the local stream but has a different chain hash.
@@ -249,10 +232,7 @@ def clamp_peer_positions(
     for position in positions:
         stream = stream_from_message(position.stream)
         received_sequence = state.received(stream)
-        if position.sequence == received_sequence and position.chain_hash not in (
-            b"",
-            state.chain_hash(stream),
-        ):
+        if position.sequence == received_sequence and position.chain_hash not in (b"", state.chain_hash(stream)):
             continue
         if min(position.sequence, received_sequence) > 0:
             result[stream] = min(position.sequence, received_sequence)

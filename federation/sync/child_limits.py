@@ -42,9 +42,7 @@ LANES_BY_CATEGORY: Final[Mapping[DataCategory, frozenset[Lane]]] = {
     DataCategory.REPORTS: frozenset({Lane.STATE, Lane.TELEMETRY}),
     DataCategory.BLOBS: frozenset(),
 }
-CATEGORY_BY_LANE: Final = {
-    lane: data for data, lanes in LANES_BY_CATEGORY.items() for lane in lanes
-}
+CATEGORY_BY_LANE: Final = {lane: data for data, lanes in LANES_BY_CATEGORY.items() for lane in lanes}
 
 _DESCRIPTIONS: Final = {
     DataCategory.RECORDS: "control and audit",
@@ -97,10 +95,7 @@ class ChildBudget:
     """
 
     def __init__(
-        self,
-        limit: Callable[[], child_limit_pb2.ChildLimit],
-        used: Mapping[LimitMeasure, float],
-        now_ms: int,
+        self, limit: Callable[[], child_limit_pb2.ChildLimit], used: Mapping[LimitMeasure, float], now_ms: int
     ) -> None:
         self._limit = limit
         self._used = dict(used)

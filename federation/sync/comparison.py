@@ -51,8 +51,7 @@ class LogComparison:
                 digest.update(stream_state.chain_hash)
             self._digests[domain] = digest.digest()
         entries = [
-            sync_pb2.DomainDigest(domain=domain, digest=digest)
-            for domain, digest in sorted(self._digests.items())
+            sync_pb2.DomainDigest(domain=domain, digest=digest) for domain, digest in sorted(self._digests.items())
         ]
         pages = _paginate(entries)
         return [sync_pb2.HaveDigests(digests=page, last=page is pages[-1]) for page in pages]
@@ -60,27 +59,21 @@ class LogComparison:
     def add_peer_digests(self, page: sync_pb2.HaveDigests) -> bool:
         """Adds a page of the peer's digests. Returns True after the last page."""
         self._matching_domains.update(
-            entry.domain
-            for entry in page.digests
-            if self._digests.get(entry.domain) == entry.digest
+            entry.domain for entry in page.digests if self._digests.get(entry.domain) == entry.digest
         )
         return page.last
 
     def equal_positions(self) -> Mapping[StreamId, int]:
         """Returns the stream positions in the domains whose digests match on both sides."""
         return {
-            stream: sequence
-            for stream, sequence in self._positions.items()
-            if stream.domain in self._matching_domains
+            stream: sequence for stream, sequence in self._positions.items() if stream.domain in self._matching_domains
         }
 
     def positions(self) -> list[sync_pb2.HavePositions]:
         """Returns pages of local positions, for audit streams and for the domains whose digests differ."""
         entries = [
             sync_pb2.StreamPosition(
-                stream=stream_to_message(stream),
-                sequence=stream_state.received,
-                chain_hash=stream_state.chain_hash,
+                stream=stream_to_message(stream), sequence=stream_state.received, chain_hash=stream_state.chain_hash
             )
             for stream, stream_state in self._get_shared_streams().items()
             if stream.lane is Lane.AUDIT or stream.domain not in self._matching_domains
@@ -91,6 +84,4 @@ class LogComparison:
 
 def _paginate(entries: Sequence[T]) -> list[Sequence[T]]:
     """Splits entries into pages. Always returns at least one page, to carry the `last` flag."""
-    return [
-        entries[i : i + POSITIONS_PER_FRAME] for i in range(0, len(entries), POSITIONS_PER_FRAME)
-    ] or [[]]
+    return [entries[i : i + POSITIONS_PER_FRAME] for i in range(0, len(entries), POSITIONS_PER_FRAME)] or [[]]

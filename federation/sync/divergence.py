@@ -10,12 +10,7 @@ from federation.rules.restrictions import StreamLimit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.digests import list_streams
 from federation.state.name_collisions import find_domains_with_collision, is_declined
-from federation.sync.fork_search import (
-    PeerPosition,
-    build_peer_position,
-    get_revoked_end,
-    resolves_forks,
-)
+from federation.sync.fork_search import PeerPosition, build_peer_position, get_revoked_end, resolves_forks
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.sync.verification import PeerVerification, is_compared
@@ -77,19 +72,11 @@ class DivergenceTracker:
         local_position = state.received(stream), state.chain_hash(stream)
         peer_is_parent = self._scope.peer_role is PeerRole.PARENT
         is_writer_known = bool(state.keys.list_granted_domains(stream.origin.controller))
-        if (
-            not peer_is_parent
-            and position.sequence > state.received(stream)
-            and not is_writer_known
-        ):
+        if not peer_is_parent and position.sequence > state.received(stream) and not is_writer_known:
             self._unknown_writers.add(stream)
         if (position.sequence, position.chain_hash) == local_position:
             return
-        if (
-            not peer_is_parent
-            and position.sequence > local_position[0]
-            and state.limit(stream) is None
-        ):
+        if not peer_is_parent and position.sequence > local_position[0] and state.limit(stream) is None:
             self._open_streams.add(stream)
         if not (peer_is_parent or (is_writer_known and self._scope.is_from_downstream(stream))):
             end = get_revoked_end(state, stream)
@@ -98,11 +85,7 @@ class DivergenceTracker:
         if resolves_forks(state, stream, self._scope.peer, peer_is_parent=peer_is_parent):
             self.differing.append(build_peer_position(stream, position))
             writer = stream.origin.controller
-            if (
-                not peer_is_parent
-                and writer != state.controller
-                and position.sequence > local_position[0]
-            ):
+            if not peer_is_parent and writer != state.controller and position.sequence > local_position[0]:
                 self._child_ahead_positions.setdefault(writer, []).append(self.differing[-1])
                 if writer not in self._key_counts:
                     self._key_counts[writer] = state.keys.count_keys(writer)
@@ -115,17 +98,13 @@ class DivergenceTracker:
     @property
     def to_compare(self) -> list[PeerPosition]:
         """The mismatched peer positions for which this controller must run a fork search."""
-        return [
-            *self.differing,
-            *(position for position, end in self._peer_resolved_positions.values() if end),
-        ]
+        return [*self.differing, *(position for position, end in self._peer_resolved_positions.values() if end)]
 
     def record_ingested(self, streams: Iterable[StreamId]) -> None:
         """Checks the streams of newly ingested runs for ID collisions that were not recorded."""
         scope = self._scope
         self._has_unrecorded_collision |= any(
-            scope.is_foreign(stream.domain)
-            and not is_declined(self._state, scope.child_domain, stream.domain)
+            scope.is_foreign(stream.domain) and not is_declined(self._state, scope.child_domain, stream.domain)
             for stream in streams
         )
 
@@ -177,8 +156,7 @@ class DivergenceTracker:
         if self._raised_end_count == state.keys.raised_end_count:
             return False
         if any(
-            (run.reason, run.peer) == (KEY_SUPERSEDED, self._scope.peer)
-            and run.last_sequence > state.received(stream)
+            (run.reason, run.peer) == (KEY_SUPERSEDED, self._scope.peer) and run.last_sequence > state.received(stream)
             for stream, runs in state.evidence.items()
             for run in runs.values()
         ):
@@ -202,9 +180,7 @@ class DivergenceTracker:
         """Returns whether events that a deferred revocation may have kept out have turned out to be valid."""
         state = self._state
         return any(
-            state.validity.restrictions.list_deferring_controllers(
-                stream, state.authority.is_within
-            )
+            state.validity.restrictions.list_deferring_controllers(stream, state.authority.is_within)
             for stream in self._open_streams
             if (limit := state.limit(stream)) and state.received(stream) < limit.last
         )
@@ -215,9 +191,7 @@ class DivergenceTracker:
         return any(
             state.received(stream) < end.last or stream in state.validity.discovered.contradicted
             for stream, (position, previous_end) in self._peer_resolved_positions.items()
-            if (end := get_revoked_end(state, stream))
-            and end != previous_end
-            and end.last <= position.sequence
+            if (end := get_revoked_end(state, stream)) and end != previous_end and end.last <= position.sequence
         )
 
     def _is_restricted(self, stream: StreamId) -> bool:
@@ -233,10 +207,7 @@ class DivergenceTracker:
             for writer, positions in self._child_ahead_positions.items()
             if any(position.sequence > state.received(position.stream) for position in positions)
         }
-        return any(
-            state.keys.count_keys(writer) > self._key_counts[writer]
-            for writer in self._child_ahead_positions
-        )
+        return any(state.keys.count_keys(writer) > self._key_counts[writer] for writer in self._child_ahead_positions)
 
     def _has_new_upstream_writer(self) -> bool:
         """Returns whether a previously unknown writer has turned out to be outside the child's subtree.
@@ -245,9 +216,7 @@ class DivergenceTracker:
         """
         state, unknown_writers = self._state, self._unknown_writers
         identified_streams = {
-            stream_id
-            for stream_id in unknown_writers
-            if state.keys.list_granted_domains(stream_id.origin.controller)
+            stream_id for stream_id in unknown_writers if state.keys.list_granted_domains(stream_id.origin.controller)
         }
         unknown_writers -= identified_streams
         return any(

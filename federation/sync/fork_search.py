@@ -34,13 +34,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import (
-    chain_start,
-    hash_run_prefix,
-    is_collapsed,
-    is_same_history,
-    matches_seal,
-)
+from federation.events.chain import chain_start, hash_run_prefix, is_collapsed, is_same_history, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
@@ -121,9 +115,7 @@ class _SearchRange:
         return [self.common + unknown_count * n // count for n in range(1, count + 1)]
 
 
-def get_chain_hash(
-    state: FederationState, stream: StreamId, sequence: int
-) -> LogQuery[bytes | None]:
+def get_chain_hash(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bytes | None]:
     """Returns a stream's chain hash after event `sequence`.
 
     Returns None if the event is not in the log. Inside a collapsed run, only the writer epoch of the result is known.
@@ -149,9 +141,7 @@ def has_position(state: FederationState, position: PeerPosition) -> LogQuery[boo
     return local_hash is not None and is_same_history(local_hash, position.chain_hash)
 
 
-def answer_find_fork(
-    state: FederationState, query: sync_pb2.FindFork
-) -> LogQuery[sync_pb2.ForkFound]:
+def answer_find_fork(state: FederationState, query: sync_pb2.FindFork) -> LogQuery[sync_pb2.ForkFound]:
     """Answers a peer's fork query with the last matching probe point of each stream.
 
     A stream without probe points is a request for proof, and is answered with the stream's latest seal.
@@ -165,9 +155,7 @@ def answer_find_fork(
     response = sync_pb2.ForkFound()
     for entry in query.streams:
         if len(entry.points) > POINTS_PER_QUERY:
-            raise PeerError(
-                f"fork query has too many points for one stream (limit {POINTS_PER_QUERY})"
-            )
+            raise PeerError(f"fork query has too many points for one stream (limit {POINTS_PER_QUERY})")
         stream = _parse_queried_stream(entry.stream)
         if entry.points:
             points = [build_peer_position(stream, point) for point in entry.points]
@@ -225,17 +213,12 @@ def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[ev
     while True:
         commit = yield offset
         for run in commit.runs:
-            if (
-                run.first_sequence <= sequence <= run.seal.sequence
-                and stream_from_message(run.stream) == stream
-            ):
+            if run.first_sequence <= sequence <= run.seal.sequence and stream_from_message(run.stream) == stream:
                 return run
         offset += 1
 
 
-def resolves_forks(
-    state: FederationState, stream: StreamId, peer: str, *, peer_is_parent: bool
-) -> bool:
+def resolves_forks(state: FederationState, stream: StreamId, peer: str, *, peer_is_parent: bool) -> bool:
     """Returns whether this side of the link is responsible for resolving a fork in `stream`.
 
     Each side resolves forks in the streams that it wrote. The child also handles streams written by its descendants,
@@ -257,9 +240,7 @@ def resolves_forks(
     writer_domains = state.keys.list_granted_domains(writer)
     child_domains = state.keys.list_granted_domains(state.controller if peer_is_parent else peer)
     is_in_child_subtree = any(
-        state.authority.is_within(domain, child_domain)
-        for domain in writer_domains
-        for child_domain in child_domains
+        state.authority.is_within(domain, child_domain) for domain in writer_domains for child_domain in child_domains
     )
     return bool(writer_domains) and is_in_child_subtree == peer_is_parent
 
@@ -344,9 +325,7 @@ def compare(
         return result
     # Snapshot the local positions, because the log may grow during the search.
     received = {position.stream: state.received(position.stream) for position in diverged_positions}
-    forks = yield from _find_forks(
-        state, [stream for stream, last_sequence in received.items() if last_sequence]
-    )
+    forks = yield from _find_forks(state, [stream for stream, last_sequence in received.items() if last_sequence])
     truncations = state.validity.truncations
     to_adopt = []
     for position in diverged_positions:
@@ -361,9 +340,7 @@ def compare(
                 end = min(sequence, index.last_sequence(index.find_run(last_sequence + 1)))
                 to_adopt.append((stream, last_sequence, end))
             continue
-        if position in old_keys and (
-            is_fork or _is_key_superseded(state, position, old_keys[position])
-        ):
+        if position in old_keys and (is_fork or _is_key_superseded(state, position, old_keys[position])):
             result.peer_truncations[stream] = last_sequence
             continue
         is_own = stream.origin.controller == state.controller
@@ -382,18 +359,14 @@ def compare(
         else:
             to_adopt.append((stream, last_sequence, sequence))
     result.local_truncations = {stream: forks[stream] for stream, _, _ in to_adopt}
-    result.adopted_offset = yield from _adopt_peer_events(
-        state, to_adopt, peer_is_parent=peer_is_parent
-    )
+    result.adopted_offset = yield from _adopt_peer_events(state, to_adopt, peer_is_parent=peer_is_parent)
     for position, limit in revoked_limits.items():
         if position.stream not in result.local_truncations:
             yield from _compare_revoked(state, peer, position, limit, result)
     return result
 
 
-def _find_forged_forks(
-    state: FederationState, unverified: Iterable[PeerPosition]
-) -> PeerQuery[dict[StreamId, int]]:
+def _find_forged_forks(state: FederationState, unverified: Iterable[PeerPosition]) -> PeerQuery[dict[StreamId, int]]:
     """Returns where a child must truncate unverifiable events that contradict an ancestor's applied events.
 
     A stolen predecessor of this controller can leave such events behind, so that the child rejects its revocation.
@@ -405,17 +378,11 @@ def _find_forged_forks(
         if stream.origin.controller in ancestors and state.received(stream)
     }
     forks = yield from _find_forks(state, list(applied))
-    return {
-        stream: seal.sequence for stream, seal in forks.items() if seal.sequence < applied[stream]
-    }
+    return {stream: seal.sequence for stream, seal in forks.items() if seal.sequence < applied[stream]}
 
 
 def _compare_revoked(
-    state: FederationState,
-    peer: str,
-    position: PeerPosition,
-    revoked_end: StreamLimit,
-    result: ForkResult,
+    state: FederationState, peer: str, position: PeerPosition, revoked_end: StreamLimit, result: ForkResult
 ) -> PeerQuery[None]:
     """Adopts the peer's fork of a revoked stream if its hash matches the revocation record, and updates `result`."""
     stream, received = position.stream, state.received(position.stream)
@@ -423,11 +390,7 @@ def _compare_revoked(
         result.withheld.add(stream)
     if not received or not revoked_end.chain_hash or position.sequence < revoked_end.last:
         return
-    if not (
-        yield from has_position(
-            state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash)
-        )
-    ):
+    if not (yield from has_position(state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash))):
         common_seal = (yield from _find_forks(state, [stream]))[stream]
     elif position.is_suspect and (yield from _has_hidden_fork(state, stream, revoked_end.last)):
         common_seal = event_pb2.Seal()
@@ -439,11 +402,7 @@ def _compare_revoked(
         yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end)
     ):
         return
-    if not (
-        yield from _fetch_revoked(
-            state, peer, stream, common_sequence, revoked_end, adopt_into=result
-        )
-    ):
+    if not (yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end, adopt_into=result)):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
     result.local_truncations[stream] = common_seal
 
@@ -468,9 +427,7 @@ def _probe(query: sync_pb2.FindFork) -> PeerQuery[Sequence[sync_pb2.StreamPositi
     """Returns the peer's last matching probe point for each entry of a query. Raises `PeerError`."""
     response = yield query
     if not isinstance(response, sync_pb2.ForkFound) or len(response.streams) != len(query.streams):
-        raise PeerError(
-            "the peer did not return the last common event for every stream in the fork query"
-        )
+        raise PeerError("the peer did not return the last common event for every stream in the fork query")
     return response.streams
 
 
@@ -504,9 +461,7 @@ def _fetch_revoked(
             if adopt_into.adopted_offset is None:
                 adopt_into.adopted_offset = offset
         if run.seal.sequence > revoked_end.last:
-            chain_hash = hash_run_prefix(
-                chain_hash, run.events[: revoked_end.last - after], run.seal
-            )
+            chain_hash = hash_run_prefix(chain_hash, run.events[: revoked_end.last - after], run.seal)
             return is_same_history(chain_hash, revoked_end.chain_hash)
         after, chain_hash = run.seal.sequence, run.seal.chain_hash
     return chain_hash == revoked_end.chain_hash
@@ -518,13 +473,9 @@ def _fetch_run_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.Run
     return response.run if isinstance(response, sync_pb2.RunShown) else event_pb2.Run()
 
 
-def _is_continuation(
-    run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes
-) -> bool:
+def _is_continuation(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
     return (
-        run.stream == stream_to_message(stream)
-        and run.first_sequence == sequence + 1
-        and matches_seal(chain_hash, run)
+        run.stream == stream_to_message(stream) and run.first_sequence == sequence + 1 and matches_seal(chain_hash, run)
     )
 
 
@@ -563,18 +514,14 @@ def _adopt_peer_events(
                 _is_continuation(run, stream, last_sequence, chain_hash or b"")
                 and state.keys.is_seal_valid(stream, run.seal)
             ):
-                raise PeerError(
-                    f"the peer did not return valid events after event {last_sequence} of {stream}"
-                )
+                raise PeerError(f"the peer did not return valid events after event {last_sequence} of {stream}")
             offset = yield run
             first_offset = first_offset if first_offset is not None else offset
             last_sequence, chain_hash = run.seal.sequence, run.seal.chain_hash
     return first_offset if isinstance(first_offset, int) else None
 
 
-def _verify_positions(
-    state: FederationState, positions: Sequence[PeerPosition]
-) -> PeerQuery[dict[PeerPosition, str]]:
+def _verify_positions(state: FederationState, positions: Sequence[PeerPosition]) -> PeerQuery[dict[PeerPosition, str]]:
     """Asks the peer for a signature over each position. Returns the valid positions, mapped to their key IDs.
 
     Raises:
@@ -588,9 +535,7 @@ def _verify_positions(
             query.streams.add(stream=stream_to_message(position.stream))
         response = yield query
         if not isinstance(response, sync_pb2.ForkFound) or len(response.seals) != len(batch):
-            raise PeerError(
-                "the peer did not return a signature for every stream in the fork query"
-            )
+            raise PeerError("the peer did not return a signature for every stream in the fork query")
         for position, seal in zip(batch, response.seals, strict=True):
             writer = position.stream.origin.controller
             matches = (seal.sequence, seal.chain_hash) == (position.sequence, position.chain_hash)
@@ -608,9 +553,7 @@ def _verify_positions(
                         "key change, restore a backup from after the key change into an empty "
                         "data_dir"
                     )
-                raise PeerError(
-                    f"event {position.sequence} of {position.stream} was not signed by this controller"
-                )
+                raise PeerError(f"event {position.sequence} of {position.stream} was not signed by this controller")
     return key_ids
 
 
@@ -629,27 +572,19 @@ def plan_parent_truncations(
         stream = stream_from_message(position.stream)
         writer_domains = state.keys.list_granted_domains(stream.origin.controller)
         if any(
-            state.authority.is_within(domain, own_domain)
-            for domain in writer_domains
-            for own_domain in own_domains
+            state.authority.is_within(domain, own_domain) for domain in writer_domains for own_domain in own_domains
         ):
-            raise PeerError(
-                f"the parent is not allowed to truncate {stream}, which was written in this subtree"
-            )
+            raise PeerError(f"the parent is not allowed to truncate {stream}, which was written in this subtree")
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:
             streams[stream] = yield from read_seal(state, stream, position.sequence)
     return streams
 
 
-def _find_forks(
-    state: FederationState, streams: Sequence[StreamId]
-) -> PeerQuery[dict[StreamId, event_pb2.Seal]]:
+def _find_forks(state: FederationState, streams: Sequence[StreamId]) -> PeerQuery[dict[StreamId, event_pb2.Seal]]:
     """Returns the seal of each stream's last run that is shared with the peer."""
     forks: dict[StreamId, event_pb2.Seal] = {}
-    unresolved_ranges = [
-        _SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams
-    ]
+    unresolved_ranges = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
     while unresolved_ranges:
         batch = unresolved_ranges[:STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
@@ -664,15 +599,9 @@ def _find_forks(
             _narrow(state, search_range, position.sequence)
             if search_range.divergent - search_range.common == 1:
                 index = state.streams[search_range.stream].index
-                common_sequence = (
-                    index.last_sequence(search_range.common) if search_range.common >= 0 else 0
-                )
-                forks[search_range.stream] = yield from read_seal(
-                    state, search_range.stream, common_sequence
-                )
-        unresolved_ranges = [
-            search_range for search_range in unresolved_ranges if search_range.stream not in forks
-        ]
+                common_sequence = index.last_sequence(search_range.common) if search_range.common >= 0 else 0
+                forks[search_range.stream] = yield from read_seal(state, search_range.stream, common_sequence)
+        unresolved_ranges = [search_range for search_range in unresolved_ranges if search_range.stream not in forks]
     return forks
 
 

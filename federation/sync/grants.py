@@ -73,9 +73,7 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
     )
     # The first run of every stream is included, because one of them declares the domain.
     end_sequences = {
-        stream: max(
-            (write.sequence for write in current_writes if write.origin == stream.origin), default=1
-        )
+        stream: max((write.sequence for write in current_writes if write.origin == stream.origin), default=1)
         for stream in state.streams
         if (stream.domain, stream.origin.controller, stream.lane) == (domain, parent, Lane.CONTROL)
     }
@@ -92,14 +90,10 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
     return grant
 
 
-def verify_grant(
-    state: FederationState, own_domain: str, signed_grant: sync_pb2.SignedGrant
-) -> Grant:
+def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2.SignedGrant) -> Grant:
     """Verifies that this controller issued the membership grant to a child of `own_domain`. Raises `GrantRejected`."""
     if _is_too_large(signed_grant):
-        raise GrantRejected(
-            f"the membership grant exceeds {MAX_GRANT_RUNS} event batches or {MAX_GRANT_BYTES} bytes"
-        )
+        raise GrantRejected(f"the membership grant exceeds {MAX_GRANT_RUNS} event batches or {MAX_GRANT_BYTES} bytes")
     try:
         writes = list(_verify_and_decode_runs(state, own_domain, signed_grant.runs))
     except InvalidWrite as error:
@@ -109,8 +103,7 @@ def verify_grant(
         raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
     revocations = (write.body() for write in writes if write.aspect == STREAM_SEALED)
     revoked_incarnation = max(
-        (revocation.incarnation for revocation in revocations if not revocation.positions_only),
-        default="",
+        (revocation.incarnation for revocation in revocations if not revocation.positions_only), default=""
     )
     return Grant(keys[-1], tuple(signed_grant.runs), revoked_incarnation)
 
@@ -135,9 +128,7 @@ def lost_incarnation(state: FederationState, grant: Grant) -> str:
 
     The controller must start a later incarnation before it can `admit` the grant.
     """
-    return max(
-        (run.stream.incarnation for run in grant.runs if not _is_in_log(state, run)), default=""
-    )
+    return max((run.stream.incarnation for run in grant.runs if not _is_in_log(state, run)), default="")
 
 
 def admit(proposal: Proposal, grant: Grant) -> None:
@@ -146,9 +137,7 @@ def admit(proposal: Proposal, grant: Grant) -> None:
         raise GrantRejected(f"{grant.controller} cannot be admitted: {reason}")
     for run in grant.runs:
         if proposal.receive(grant.controller, run) not in (Receipt.ACCEPTED, Receipt.DUPLICATE):
-            raise GrantRejected(
-                f"the grant of {grant.controller} conflicts with the local event log"
-            )
+            raise GrantRejected(f"the grant of {grant.controller} conflicts with the local event log")
     proposal.close()
 
 
@@ -156,9 +145,7 @@ def _is_too_large(grant: sync_pb2.SignedGrant) -> bool:
     return len(grant.runs) > MAX_GRANT_RUNS or grant.ByteSize() > MAX_GRANT_BYTES
 
 
-def _verify_and_decode_runs(
-    state: FederationState, own_domain: str, runs: Sequence[event_pb2.Run]
-) -> Iterator[Write]:
+def _verify_and_decode_runs(state: FederationState, own_domain: str, runs: Sequence[event_pb2.Run]) -> Iterator[Write]:
     """Verifies and decodes runs, which must be gapless prefixes of this controller's control streams in a domain."""
     heads: dict[StreamId, StreamHead] = {}
     for run in runs:
@@ -172,9 +159,7 @@ def _verify_and_decode_runs(
             or run.first_sequence != first_sequence
             or not state.keys.is_seal_valid(stream, run.seal)
             or extend_chain(head.chain_hash, run.events) != run.seal.chain_hash
-            or state.keys.check_entitlement(
-                stream, own_domain, last_sequence, run.seal.key_id, state.authority
-            )
+            or state.keys.check_entitlement(stream, own_domain, last_sequence, run.seal.key_id, state.authority)
             or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
         ):
             raise GrantRejected(

@@ -17,9 +17,7 @@ VERSIONS = (5,)
 CREDIT_BYTES = 2 * 1024 * 1024
 
 
-def build_hello(
-    state: FederationState, settings: SyncSessionSettings, clock: int
-) -> sync_pb2.Hello:
+def build_hello(state: FederationState, settings: SyncSessionSettings, clock: int) -> sync_pb2.Hello:
     """Builds the local hello frame. `clock` is the current HLC timestamp."""
     return sync_pb2.Hello(
         versions=VERSIONS,
@@ -45,22 +43,17 @@ def close_if_retired(state: FederationState, domain: str) -> Close | None:
     return Close(sync_pb2.GOODBYE_REASON_RETIRED, message) if message else None
 
 
-def check_hello(
-    hello: sync_pb2.Hello, settings: SyncSessionSettings, state: FederationState
-) -> Close | None:
+def check_hello(hello: sync_pb2.Hello, settings: SyncSessionSettings, state: FederationState) -> Close | None:
     """Validates a peer's hello. Returns the effect that rejects the session, or None to accept it."""
     if not set(hello.versions) & set(VERSIONS):
-        return Close(
-            sync_pb2.GOODBYE_REASON_VERSION, f"no common protocol version; supported: {VERSIONS}"
-        )
+        return Close(sync_pb2.GOODBYE_REASON_VERSION, f"no common protocol version; supported: {VERSIONS}")
     if (rejection := close_if_retired(state, hello.domain)) is not None:
         return rejection
     expected_domain = settings.peers.get(hello.controller)
     if expected_domain is None or (expected_domain and expected_domain != hello.domain):
         return Close(
             sync_pb2.GOODBYE_REASON_UNKNOWN_PEER,
-            f"{hello.controller} of domain {hello.domain} is not a known peer of "
-            f"{settings.controller}",
+            f"{hello.controller} of domain {hello.domain} is not a known peer of {settings.controller}",
         )
     if settings.replay_limit is not None:
         retry_after_ms = settings.replay_limit.try_admit(hello.controller, hello.backlog_events)

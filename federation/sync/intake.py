@@ -13,13 +13,7 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
-from federation.sync.child_limits import (
-    CATEGORY_BY_LANE,
-    LANES_BY_CATEGORY,
-    ChildBudget,
-    ChildThrottle,
-    DataCategory,
-)
+from federation.sync.child_limits import CATEGORY_BY_LANE, LANES_BY_CATEGORY, ChildBudget, ChildThrottle, DataCategory
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.sync.settings import ReplayLimit
@@ -60,10 +54,7 @@ class ReplaySlot:
 
     def tick(self, waiting_bytes: int, now_ms: int) -> None:
         """Releases the slot if the child is limited by a slow link."""
-        if (
-            waiting_bytes < MAX_JOINED_BYTES
-            and now_ms - self._last_active_at_ms >= SLOW_LINK_AFTER_MS
-        ):
+        if waiting_bytes < MAX_JOINED_BYTES and now_ms - self._last_active_at_ms >= SLOW_LINK_AFTER_MS:
             self.release()
 
     def release(self) -> None:
@@ -116,10 +107,7 @@ class IntakeLimiter:
     """
 
     def __init__(
-        self,
-        state: FederationState,
-        scope: LinkScope,
-        get_budget: Callable[[str], ChildBudget] | None,
+        self, state: FederationState, scope: LinkScope, get_budget: Callable[[str], ChildBudget] | None
     ) -> None:
         self._get_budget = get_budget
         self._budget: ChildBudget | None = None
@@ -153,13 +141,9 @@ class IntakeLimiter:
                 category = CATEGORY_BY_LANE[stream.lane]
                 if category in throttled_categories:
                     continue
-                new_events = run.events[
-                    max(0, self._state.received(stream) + 1 - run.first_sequence) :
-                ]
+                new_events = run.events[max(0, self._state.received(stream) + 1 - run.first_sequence) :]
                 # Do not count the empty placeholders of collapsed runs.
-                self._budget.charge(
-                    category, len(new_events) - new_events.count(b""), sum(map(len, new_events))
-                )
+                self._budget.charge(category, len(new_events) - new_events.count(b""), sum(map(len, new_events)))
             accepted_runs.append((stream, run))
         return accepted_runs
 
@@ -186,11 +170,7 @@ class IntakeLimiter:
         if self._budget is None:
             return []
         throttled_categories = {throttle.data for throttle in self._budget.throttles(now_ms)}
-        return (
-            [self.build_credit_frame(0, now_ms)]
-            if throttled_categories != self._announced_categories
-            else []
-        )
+        return [self.build_credit_frame(0, now_ms)] if throttled_categories != self._announced_categories else []
 
 
 def parse_throttles(credit: sync_pb2.Credit, now_ms: int) -> tuple[ChildThrottle, ...]:

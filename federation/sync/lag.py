@@ -44,9 +44,7 @@ class RateMeter:
         self._last_ms = now_ms
 
 
-def sync_debt(
-    oldest_ms: int | None, by_kind: Mapping[str, int], rate_events_per_s: float, now_ms: int
-) -> SyncDebt:
+def sync_debt(oldest_ms: int | None, by_kind: Mapping[str, int], rate_events_per_s: float, now_ms: int) -> SyncDebt:
     """Builds a `SyncDebt` from a peer's unacknowledged event counts.
 
     `oldest_ms` is the commit time of the oldest unacknowledged event, or None if the peer is in sync.
@@ -55,9 +53,7 @@ def sync_debt(
     if oldest_ms is None or event_count == 0:
         return SyncDebt(0, 0, dict.fromkeys(BACKLOG_KINDS, 0), rate_events_per_s, None)
     duration_ms = int(event_count * 1000 / rate_events_per_s) if rate_events_per_s > 0 else None
-    return SyncDebt(
-        max(0, now_ms - oldest_ms), event_count, dict(by_kind), rate_events_per_s, duration_ms
-    )
+    return SyncDebt(max(0, now_ms - oldest_ms), event_count, dict(by_kind), rate_events_per_s, duration_ms)
 
 
 def compute_sync_debt(

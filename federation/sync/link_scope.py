@@ -96,14 +96,8 @@ class LinkScope:
 
     def get_shared_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams of the domains that are replicated on this link in either direction."""
-        streams = self.state.stream_directory.list_in_log_order(
-            filter(self.is_shared, self.get_branch())
-        )
-        return {
-            stream: self.state.streams[stream]
-            for stream in streams
-            if stream.lane is not Lane.LOCAL
-        }
+        streams = self.state.stream_directory.list_in_log_order(filter(self.is_shared, self.get_branch()))
+        return {stream: self.state.streams[stream] for stream in streams if stream.lane is not Lane.LOCAL}
 
     def is_shared(self, domain: str) -> bool:
         """Returns whether a domain's events are replicated on this link in either direction."""
@@ -161,9 +155,8 @@ class LinkScope:
 
     def needs_arrival_times(self, stream: StreamId) -> bool:
         """Returns whether the peer is a child that could revoke the stream's writer (`federation.sync.arrivals`)."""
-        return (
-            self.peer_role is PeerRole.CHILD
-            and self.peer in self.table.list_upstream_controllers(stream.origin.controller)
+        return self.peer_role is PeerRole.CHILD and self.peer in self.table.list_upstream_controllers(
+            stream.origin.controller
         )
 
     def is_from_downstream(self, stream: StreamId) -> bool:
@@ -181,9 +174,7 @@ class LinkScope:
 
         Streams from a parent, and streams of unknown domains, are checked later by `federation.rules.acceptance`.
         """
-        return self.is_unambiguous(stream.domain) and not (
-            self.is_forbidden(stream) or self.is_retired
-        )
+        return self.is_unambiguous(stream.domain) and not (self.is_forbidden(stream) or self.is_retired)
 
     def is_forbidden(self, stream: StreamId) -> bool:
         """Returns whether sending this stream is a protocol violation by the peer.

@@ -33,10 +33,7 @@ CONTROLLER_ID_IN_USE = "CONTROLLER_ID_IN_USE"
 
 
 def receive_on_link(
-    proposal: Proposal,
-    scope: LinkScope,
-    run: event_pb2.Run,
-    verification: RunVerification | None = None,
+    proposal: Proposal, scope: LinkScope, run: event_pb2.Run, verification: RunVerification | None = None
 ) -> Receipt:
     """Checks a run from a session or bundle for ID collisions, then passes it to `Proposal.receive`.
 
@@ -72,17 +69,11 @@ def receive_on_link(
         # A collision record would let a stolen region disconnect its zones.
         proposal.store_evidence(scope.peer, run, CONTROLLER_ID_IN_USE)
         return Receipt.QUARANTINED
-    if (
-        collision is not None
-        and state.authority.get_path(scope.child_domain)
-        and not proposal.signing_blocked
-    ):
+    if collision is not None and state.authority.get_path(scope.child_domain) and not proposal.signing_blocked:
         collision.time.FromMilliseconds(proposal.wall_ms)
         if not scope.is_foreign(stream.domain):
             collision.source = scope.peer
-            collision.source_generation = max(
-                state.keys.list_generations(scope.peer), default=FIRST_INCARNATION
-            )
+            collision.source_generation = max(state.keys.list_generations(scope.peer), default=FIRST_INCARNATION)
         scope.declined_domains.add(stream.domain)
         key = collision_key(scope.child_domain, f"domains/{stream.domain}")
         proposal.write(*key, collision, principal=f"controller:{state.controller}")
@@ -98,9 +89,7 @@ def receive_on_link(
     return proposal.receive(scope.peer, run, verification, peer_is_parent=peer_is_parent)
 
 
-def _must_await_recovery(
-    proposal: Proposal, scope: LinkScope, stream: StreamId, run: event_pb2.Run
-) -> bool:
+def _must_await_recovery(proposal: Proposal, scope: LinkScope, stream: StreamId, run: event_pb2.Run) -> bool:
     """Returns whether a child is extending a downstream writer's stream with a collapsed run during a recovery.
 
     The restore may have lost the writer's revocation. A collapsed run could connect forged events to the chain hash of
@@ -146,10 +135,7 @@ def _has_collision_record(proposal: Proposal, scope: LinkScope, domain: str) -> 
 
 
 def _extract_claims(
-    state: FederationState,
-    stream: StreamId,
-    run: event_pb2.Run,
-    verification: RunVerification | None,
+    state: FederationState, stream: StreamId, run: event_pb2.Run, verification: RunVerification | None
 ) -> list[Write]:
     """Returns the run's unrevoked events that assign a controller to a domain."""
     if stream.lane is not Lane.CONTROL:
@@ -175,9 +161,7 @@ def _find_collision(
     if parent:
         if any(known_parent != parent for known_parent in _known_parents(state, domain)):
             return facts_pb2.NameCollision()
-        is_parent_declined = _has_collision_record(
-            proposal, scope, parent
-        ) or not scope.is_unambiguous(parent)
+        is_parent_declined = _has_collision_record(proposal, scope, parent) or not scope.is_unambiguous(parent)
         if is_parent_declined and state.authority.get_record(domain) is None:
             return facts_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
@@ -213,9 +197,7 @@ def serves_other_domain(state: FederationState, controller: str, domain: str) ->
     return bool(served_domains) and domain not in served_domains
 
 
-def find_pending_withdrawals(
-    state: FederationState, own_domain: str
-) -> list[tuple[Key, facts_pb2.NameCollision]]:
+def find_pending_withdrawals(state: FederationState, own_domain: str) -> list[tuple[Key, facts_pb2.NameCollision]]:
     """Returns updated collision records that tell the parent whether each colliding domain still exists.
 
     A colliding domain's streams are not replicated, so the parent would otherwise never learn of its deletion.
@@ -229,9 +211,7 @@ def find_pending_withdrawals(
             continue
         write = pick_winner(key, records, state.rank)
         existence = state.winner(Key(domain, colliding_subject, EXISTENCE))
-        is_deleted = (
-            existence is None or not existence.body().exists or domain in state.authority.retired
-        )
+        is_deleted = existence is None or not existence.body().exists or domain in state.authority.retired
         collision: facts_pb2.NameCollision = write.body()
         if collision.given_up != is_deleted and not collision.declined_parent:
             collision.given_up = is_deleted

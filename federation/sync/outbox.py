@@ -112,9 +112,7 @@ class _JoinedRun:
     def append(self, events: list[bytes], size: int, run: event_pb2.Run, time_ms: int) -> None:
         """Appends `events`, which must be a suffix of `run`. `time_ms` is the time of the run's commit."""
         if self.arrivals is not None:
-            self.arrivals += run.arrivals or [
-                event_pb2.Arrival(last_sequence=run.seal.sequence, time_ms=time_ms)
-            ]
+            self.arrivals += run.arrivals or [event_pb2.Arrival(last_sequence=run.seal.sequence, time_ms=time_ms)]
         if (
             not self.removed_stamp
             and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES
@@ -127,9 +125,7 @@ class _JoinedRun:
     def pop_part(self) -> _JoinedRun:
         """Removes and returns the events before the first split point."""
         split = self.split_points.pop(0)
-        part = _JoinedRun(
-            self.stream, self.first_sequence, split.seal, self.events[: split.events], split.size
-        )
+        part = _JoinedRun(self.stream, self.first_sequence, split.seal, self.events[: split.events], split.size)
         self.first_sequence += split.events
         if self.arrivals is not None:
             count = sum(each.last_sequence < self.first_sequence for each in self.arrivals)
@@ -137,8 +133,7 @@ class _JoinedRun:
         self.events = self.events[split.events :]
         self.size -= split.size
         self.split_points = [
-            _SplitPoint(point.events - split.events, point.size - split.size, point.seal)
-            for point in self.split_points
+            _SplitPoint(point.events - split.events, point.size - split.size, point.seal) for point in self.split_points
         ]
         return part
 
@@ -165,11 +160,7 @@ class _RunQueue:
             return self.pop_part()
         frame_runs = [self.runs.popleft()]
         size = frame_runs[0].size
-        while (
-            self.runs
-            and size + self.runs[0].size <= max_bytes
-            and len(frame_runs) < MAX_RUNS_PER_FRAME
-        ):
+        while self.runs and size + self.runs[0].size <= max_bytes and len(frame_runs) < MAX_RUNS_PER_FRAME:
             frame_runs.append(self.runs.popleft())
             size += frame_runs[-1].size
         self.size -= size
@@ -264,20 +255,14 @@ class Outbox:
         """Whether the whole log has been read and no runs remain queued."""
         self._seek()
         end_offset = self._state.next_offset
-        return (
-            not (self._ready_runs.runs or self._deferred_runs.runs) and self._cursor >= end_offset
-        )
+        return not (self._ready_runs.runs or self._deferred_runs.runs) and self._cursor >= end_offset
 
     @property
     def has_backlog(self) -> bool:
         """Whether any events have been read but not sent yet."""
-        return (
-            bool(self._ready_runs.runs or self._deferred_runs.runs) or self._has_transport_backlog
-        )
+        return bool(self._ready_runs.runs or self._deferred_runs.runs) or self._has_transport_backlog
 
-    def next_frame(
-        self, in_flight_bytes: int, *, expect_control_events: bool = False
-    ) -> RunsFrame | None:
+    def next_frame(self, in_flight_bytes: int, *, expect_control_events: bool = False) -> RunsFrame | None:
         """Returns the next frame, or None if there is nothing to send or the backlog must yield to control events.
 
         `in_flight_bytes` is the amount sent but not acknowledged. Set `expect_control_events` if control events are
@@ -293,9 +278,7 @@ class Outbox:
         if expect_control_events and not is_slow:
             if in_flight_bytes:
                 return None
-            return self._build_frame(
-                self._deferred_runs.pop_frame_runs(PART_BYTES), is_backlog=True
-            )
+            return self._build_frame(self._deferred_runs.pop_frame_runs(PART_BYTES), is_backlog=True)
         has_unread_control = self._control_position() < self._state.next_offset
         if in_flight_bytes >= LEAD_BYTES and (is_slow or has_unread_control):
             return None
@@ -323,12 +306,8 @@ class Outbox:
         if self._max_deferred_bytes is None:
             return ReadLog(self._cursor, control_only=False) if self._cursor < end_offset else None
         control_offset = self._control_position()
-        may_defer = (
-            self._cursor < end_offset and self._deferred_runs.size < self._max_deferred_bytes
-        )
-        if control_offset < end_offset and (
-            not may_defer or control_offset - self._cursor > CONTROL_SEEK_COMMITS
-        ):
+        may_defer = self._cursor < end_offset and self._deferred_runs.size < self._max_deferred_bytes
+        if control_offset < end_offset and (not may_defer or control_offset - self._cursor > CONTROL_SEEK_COMMITS):
             self._control_cursor = control_offset
             return ReadLog(control_offset, control_only=True, is_sparse=self._is_sparse)
         if not may_defer:
@@ -347,9 +326,7 @@ class Outbox:
         if read_request.first_offset <= self._control_cursor < next_offset:
             self._control_cursor = next_offset
         has_backlog = self._max_deferred_bytes is not None and (
-            bool(self._deferred_runs.runs)
-            or self._cursor < self._state.next_offset
-            or self._has_transport_backlog
+            bool(self._deferred_runs.runs) or self._cursor < self._state.next_offset or self._has_transport_backlog
         )
         batches: dict[StreamId, _JoinedRun] = {}
         send_limits: dict[StreamId, float] = {}
@@ -358,9 +335,7 @@ class Outbox:
         for commit in commits:
             for run in commit.runs:
                 stream_message = run.stream
-                if stream_message.domain not in domains or (
-                    control_only and stream_message.lane != control_lane
-                ):
+                if stream_message.domain not in domains or (control_only and stream_message.lane != control_lane):
                     continue
                 stream = stream_from_message(stream_message)
                 send_limit = send_limits.get(stream)
@@ -375,12 +350,7 @@ class Outbox:
         for stream in list(batches):
             self._flush(batches, stream, has_backlog, shared_bytes)
         is_behind = bool(self._deferred_runs.runs) or self._cursor < self._state.next_offset
-        return (
-            has_backlog
-            and is_behind
-            and bool(self._ready_runs.runs)
-            and next_offset > self._live_from
-        )
+        return has_backlog and is_behind and bool(self._ready_runs.runs) and next_offset > self._live_from
 
     @property
     def _has_transport_backlog(self) -> bool:
@@ -417,9 +387,7 @@ class Outbox:
         self._cursor = max(self._cursor, first_offset)
         self._control_cursor = max(self._control_cursor, first_control_offset)
 
-    def _find_missing(
-        self, streams: Iterable[StreamId]
-    ) -> Iterator[tuple[StreamId, StreamIndex, int]]:
+    def _find_missing(self, streams: Iterable[StreamId]) -> Iterator[tuple[StreamId, StreamIndex, int]]:
         """Yields the streams that have events to send, each with its index and its first unsent sequence number."""
         stream_states = self._state.streams
         for stream in streams:
@@ -476,19 +444,13 @@ class Outbox:
             # Flush earlier control runs first. The peer needs a domain's declaration to detect ID collisions.
             earlier_streams = takewhile(stream.__ne__, batches)
             for flushed_stream in [
-                *(
-                    other_stream
-                    for other_stream in earlier_streams
-                    if other_stream.lane is Lane.CONTROL
-                ),
+                *(other_stream for other_stream in earlier_streams if other_stream.lane is Lane.CONTROL),
                 stream,
             ]:
                 self._flush(batches, flushed_stream, has_backlog)
             batch = None
         if batch is None:
-            batch = batches[stream] = _JoinedRun(
-                stream, first_sequence, seal, is_collapsed=is_collapsed
-            )
+            batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_collapsed=is_collapsed)
             if self._needs_arrival_times(stream):
                 batch.arrivals = []
             self.unacknowledged.add(stream)
@@ -496,18 +458,12 @@ class Outbox:
         self.sent[stream] = sequence
 
     def _flush(
-        self,
-        batches: dict[StreamId, _JoinedRun],
-        stream: StreamId,
-        has_backlog: bool,
-        shared_bytes: int = SHARED_BYTES,
+        self, batches: dict[StreamId, _JoinedRun], stream: StreamId, has_backlog: bool, shared_bytes: int = SHARED_BYTES
     ) -> None:
         """Moves the stream's current batch to the ready queue, or defers it so that control events go first."""
         run = batches.pop(stream)
         is_large = self._transport is not None and self._ready_runs.size + run.size > shared_bytes
-        must_defer = stream.lane is not Lane.CONTROL and (
-            has_backlog or is_large or self._deferred_runs.runs
-        )
+        must_defer = stream.lane is not Lane.CONTROL and (has_backlog or is_large or self._deferred_runs.runs)
         (self._deferred_runs if must_defer else self._ready_runs).put(run)
 
     def _build_frame(self, joined_runs: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:

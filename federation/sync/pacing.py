@@ -41,14 +41,10 @@ IDLE_MS = 1_000
 
 def has_only_reports(applied_commit: AppliedCommit) -> bool:
     """Returns whether a commit contains only node reports, and so may be delayed on any link."""
-    return not applied_commit.audits and 0 < len(applied_commit.keys) == len(
-        applied_commit.select_keys(*REPORTS)
-    )
+    return not applied_commit.audits and 0 < len(applied_commit.keys) == len(applied_commit.select_keys(*REPORTS))
 
 
-def is_routine_upstream(
-    state: FederationState, own_domain: str, applied_commit: AppliedCommit
-) -> bool:
+def is_routine_upstream(state: FederationState, own_domain: str, applied_commit: AppliedCommit) -> bool:
     """Returns whether the controller of `own_domain` may delay sending a commit to its parent until the next tick."""
     command_keys = applied_commit.select_keys(COMMAND, DELIVERY)
     routine_count = (
@@ -59,14 +55,10 @@ def is_routine_upstream(
     if applied_commit.authority_changed or routine_count < len(applied_commit.keys):
         return False
     # Events that are stored but not applied have no keys, and may be urgent.
-    if not (routine_count or applied_commit.audits) or not state.blocked.isdisjoint(
-        applied_commit.streams
-    ):
+    if not (routine_count or applied_commit.audits) or not state.blocked.isdisjoint(applied_commit.streams):
         return False
     # A delivery's subject is "commands/ID/NODE".
-    commands = {
-        Key(key.domain, "/".join(key.subject.split("/")[:2]), COMMAND) for key in command_keys
-    }
+    commands = {Key(key.domain, "/".join(key.subject.split("/")[:2]), COMMAND) for key in command_keys}
     return all(_was_issued_within(state, command, own_domain) for command in commands)
 
 
@@ -85,9 +77,7 @@ def _is_on_track(record: RolloutRun | None) -> bool:
 def _was_issued_within(state: FederationState, command: Key, domain: str) -> bool:
     """Returns whether a command was issued in `domain`'s subtree, so that its issuer is not waiting upstream."""
     write = state.winner(command)
-    issuer = (
-        None if write is None else state.authority.find_domain_served_by(write.origin.controller)
-    )
+    issuer = None if write is None else state.authority.find_domain_served_by(write.origin.controller)
     return issuer is not None and state.authority.is_within(issuer, domain)
 
 

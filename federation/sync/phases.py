@@ -81,20 +81,17 @@ _CLOSING_TRIGGERS: Final[Mapping[SyncTrigger, str]] = {
 
 TRANSITIONS: Final[Transitions[SyncPhase, SyncTrigger]] = {
     (SyncPhase.HANDSHAKE, SyncTrigger.ADMITTED): Transition(
-        SyncPhase.COMPARING,
-        "the peer is known, supports a common protocol version, and may replay its backlog",
+        SyncPhase.COMPARING, "the peer is known, supports a common protocol version, and may replay its backlog"
     ),
     (SyncPhase.HANDSHAKE, SyncTrigger.REJECTED): Transition(
         SyncPhase.CLOSED,
         "the peer is unknown, has no common protocol version, or too many peers are replaying backlogs",
     ),
     (SyncPhase.COMPARING, SyncTrigger.COMPARED): Transition(
-        SyncPhase.POSITIONING,
-        "all the peer's digests have arrived, identifying the domains that differ",
+        SyncPhase.POSITIONING, "all the peer's digests have arrived, identifying the domains that differ"
     ),
     (SyncPhase.POSITIONING, SyncTrigger.POSITIONED): Transition(
-        SyncPhase.SYNCING,
-        "all the peer's positions have arrived, identifying the events that it is missing",
+        SyncPhase.SYNCING, "all the peer's positions have arrived, identifying the events that it is missing"
     ),
     (SyncPhase.SYNCING, SyncTrigger.IN_SYNC): Transition(
         SyncPhase.CLOSED, "both sides are in sync, and the sync mode does not keep sessions open"

@@ -43,9 +43,7 @@ class ReplayMeter:
         """Ends the replay, because the child has nothing left to send."""
         self._backlog.clear()
 
-    def measure(
-        self, get_parent_position: Callable[[StreamId], int], now_ms: int
-    ) -> ReplayProgress | None:
+    def measure(self, get_parent_position: Callable[[StreamId], int], now_ms: int) -> ReplayProgress | None:
         """Returns the progress, or None if there was no backlog or the replay has finished."""
         replayed = total = 0
         for stream, (start, end) in self._backlog.items():

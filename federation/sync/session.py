@@ -24,27 +24,10 @@ from federation.sync.child_limits import ChildThrottle
 from federation.sync.comparison import LogComparison
 from federation.sync.credit import FlowControl
 from federation.sync.divergence import DivergenceTracker, find_suspect_positions
-from federation.sync.effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Deliver,
-    Effect,
-    Ingest,
-    Live,
-    Send,
-    send_effects,
-)
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send, send_effects
 from federation.sync.fork_search import PeerPosition
 from federation.sync.handshake import build_hello, check_hello, close_if_retired
-from federation.sync.intake import (
-    MAX_STREAMS,
-    Inbox,
-    IntakeLimiter,
-    ReplaySlot,
-    parse_throttles,
-    throttled_lanes,
-)
+from federation.sync.intake import MAX_STREAMS, Inbox, IntakeLimiter, ReplaySlot, parse_throttles, throttled_lanes
 from federation.sync.lag import SyncDebt
 from federation.sync.link.heartbeats import Heartbeats
 from federation.sync.link.transport import Transport
@@ -61,9 +44,7 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 CONTROL_LIVE_MS = 1_000
 
 #: Frames that are handled immediately during a fork search. All others are buffered.
-HANDLED_WHILE_COMPARING = frozenset(
-    {"heartbeat", "find_fork", "fork_found", "truncate", "show_run", "run_shown"}
-)
+HANDLED_WHILE_COMPARING = frozenset({"heartbeat", "find_fork", "fork_found", "truncate", "show_run", "run_shown"})
 
 #: Maximum size of the frames buffered during a fork search. It covers the peer's credit plus other frames.
 MAX_BUFFERED_BYTES = 32 * 1024 * 1024
@@ -99,9 +80,7 @@ class SyncSession:
         self.throttles: tuple[ChildThrottle, ...] = ()
         #: The driver queues outgoing frames here, and polls it for data to write to the connection.
         self.transport = Transport(settings.get_peer_path)
-        self.heartbeats = Heartbeats(
-            self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms
-        )
+        self.heartbeats = Heartbeats(self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms)
         self._pacer = Pacer(settings.should_defer)
         self.last_in_sync_ms: int | None = None
         self._state = state
@@ -127,11 +106,7 @@ class SyncSession:
         self._replay_meter = ReplayMeter()
         self._inbox = Inbox(self.scope)
         self._acknowledgements = Acknowledgements(
-            state,
-            settings.domain,
-            self.scope,
-            self._outbox,
-            stores_blobs=settings.stores_blobs,
+            state, settings.domain, self.scope, self._outbox, stores_blobs=settings.stores_blobs
         )
         self._divergence = DivergenceTracker(self.scope)
         #: Frames buffered during a fork search, or None if no search is running.
@@ -168,35 +143,23 @@ class SyncSession:
             frames = self.transport.unpack(frame.packet, now_ms)
         except PeerError as error:
             return self._protocol_error(str(error))
-        return [
-            effect
-            for inner_frame in frames
-            for effect in self._process_frame(inner_frame, now_ms, hlc_timestamp)
-        ]
+        return [effect for inner_frame in frames for effect in self._process_frame(inner_frame, now_ms, hlc_timestamp)]
 
-    def _process_frame(
-        self, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int
-    ) -> list[Effect]:
+    def _process_frame(self, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         if self.phase is SyncPhase.CLOSED:
             return []
         kind = frame.WhichOneof("kind") or "none"
         if kind == "goodbye":
             self._transition(SyncTrigger.CLOSED_BY_PEER)
             goodbye = frame.goodbye
-            return [
-                Close(
-                    goodbye.reason, f"closed by the peer: {goodbye.message}", goodbye.retry_after_ms
-                )
-            ]
+            return [Close(goodbye.reason, f"closed by the peer: {goodbye.message}", goodbye.retry_after_ms)]
         if kind not in ALLOWED_FRAMES[self.phase]:
             return self._protocol_error(f"unexpected frame {kind} in phase {self.phase.value}")
         if self._buffered_frames is not None and kind not in HANDLED_WHILE_COMPARING:
             self._buffered_frames.append(frame)
             self._buffered_bytes += frame.ByteSize()
             if self._buffered_bytes > MAX_BUFFERED_BYTES:
-                return self._protocol_error(
-                    "the peer sent too much data while the logs were being compared"
-                )
+                return self._protocol_error("the peer sent too much data while the logs were being compared")
             return []
         try:
             return self._handle(kind, frame, now_ms, hlc_timestamp)
@@ -212,22 +175,17 @@ class SyncSession:
             self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
         return self._pump(now_ms)
 
-    def on_commit(
-        self, now_ms: int, *, tree_changed: bool = False, is_routine: bool = False
-    ) -> list[Effect]:
+    def on_commit(self, now_ms: int, *, tree_changed: bool = False, is_routine: bool = False) -> list[Effect]:
         """Handles new local commits. With `is_routine`, sending may be delayed until the next tick."""
         if tree_changed and (rejection := close_if_retired(self._state, self.peer_domain)):
             return self.close(rejection.reason, rejection.message)
         if self.phase is not SyncPhase.SYNCING:
             return []
         if self._divergence.needs_new_comparison(tree_changed=tree_changed):
-            message = (
-                "received new keys, domains or revocations; reconnecting to compare positions again"
-            )
+            message = "received new keys, domains or revocations; reconnecting to compare positions again"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if self.scope.postponed_streams and not is_catching_up_with_parent(
-            self._state,
-            Identity(self._settings.controller, self._settings.domain, self._settings.incarnation),
+            self._state, Identity(self._settings.controller, self._settings.domain, self._settings.incarnation)
         ):
             message = "the recovery has ended; reconnecting to receive pruned history"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
@@ -250,9 +208,7 @@ class SyncSession:
             effects.extend(self._process_frame(frame, now_ms, hlc_timestamp))
         return effects
 
-    def on_ingested(
-        self, streams: Collection[StreamId], size_bytes: int, now_ms: int
-    ) -> list[Effect]:
+    def on_ingested(self, streams: Collection[StreamId], size_bytes: int, now_ms: int) -> list[Effect]:
         """Acknowledges the runs of a completed `Ingest` effect, and returns their credit to the peer."""
         if self.phase is SyncPhase.CLOSED:
             return []
@@ -293,9 +249,7 @@ class SyncSession:
             return []
         return send_effects(self._acknowledgements.telemetry_frames())
 
-    def forward_upstream_ack(
-        self, domain: str, positions: Mapping[StreamId, int], now_ms: int
-    ) -> list[Effect]:
+    def forward_upstream_ack(self, domain: str, positions: Mapping[StreamId, int], now_ms: int) -> list[Effect]:
         """Forwards the upstream `domain`'s acknowledgements to a child, for the streams in the child's subtree."""
         if self.phase is not SyncPhase.SYNCING or self._settings.peer_role is not PeerRole.CHILD:
             return []
@@ -309,10 +263,7 @@ class SyncSession:
         if (silent_ms := self.heartbeats.check_timeout(now_ms)) is not None:
             self._transition(SyncTrigger.TIMED_OUT)
             return [
-                Close(
-                    sync_pb2.GOODBYE_REASON_UNSPECIFIED,
-                    f"the peer timed out: nothing received for {silent_ms} ms",
-                )
+                Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"the peer timed out: nothing received for {silent_ms} ms")
             ]
         effects: list[Effect] = []
         self._replay.tick(self._credit.waiting_bytes, now_ms)
@@ -332,19 +283,13 @@ class SyncSession:
             return []
         heartbeat = Send(self._build_heartbeat(hlc_timestamp, now_ms))
         # The digests go first, because the heartbeat can make the peer close the session.
-        return [
-            *self._verify_state(now_ms, hlc_timestamp),
-            heartbeat,
-            *self._close_if_in_sync(now_ms),
-        ]
+        return [*self._verify_state(now_ms, hlc_timestamp), heartbeat, *self._close_if_in_sync(now_ms)]
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Closes the session. The peer may reconnect after `retry_after_ms`."""
         if self.phase is SyncPhase.CLOSED:
             return []
-        return self._close_with_goodbye(
-            SyncTrigger.CLOSED_LOCALLY, Close(reason, message, retry_after_ms)
-        )
+        return self._close_with_goodbye(SyncTrigger.CLOSED_LOCALLY, Close(reason, message, retry_after_ms))
 
     # Status.
 
@@ -404,9 +349,7 @@ class SyncSession:
 
     # Frame handlers.
 
-    def _handle(
-        self, kind: str, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int
-    ) -> list[Effect]:
+    def _handle(self, kind: str, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         if kind == "hello":
             return self._on_hello(frame.hello, now_ms, hlc_timestamp)
         if kind == "have_digests":
@@ -429,15 +372,10 @@ class SyncSession:
             return self._close_if_in_sync(now_ms)
         if kind == "state_report" and self._verification is not None:
             was_verifying, wall_ms = self._is_verifying, hlc_to_ms(hlc_timestamp)
-            replies = self._verification.receive(
-                frame.state_report, wall_ms, is_in_sync=self._is_at_rest
-            )
+            replies = self._verification.receive(frame.state_report, wall_ms, is_in_sync=self._is_at_rest)
             if self._find_suspects() - self._suspects:
                 message = "the states differ; reconnecting to compare revoked streams"
-                return [
-                    *send_effects(replies),
-                    *self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message),
-                ]
+                return [*send_effects(replies), *self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)]
             next_step = self._continue_verifying(now_ms, hlc_timestamp) if was_verifying else []
             return [*send_effects(replies), *next_step]
         return [Deliver(frame)]
@@ -458,19 +396,13 @@ class SyncSession:
         self._outbox.batch_events = self._settings.get_batch_size(self.peer)
         self._credit.set_initial(hello.credit_bytes)
         self._intake.start(hello.controller)
-        self._replay = ReplaySlot(
-            self._settings.replay_limit, self.peer, hello.backlog_events, now_ms
-        )
+        self._replay = ReplaySlot(self._settings.replay_limit, self.peer, hello.backlog_events, now_ms)
         self.heartbeats.handle_hello(hello, now_ms)
         self.transport.accept(hello)
         self._transition(SyncTrigger.ADMITTED)
         is_response = self.peer_role is PeerRole.PARENT
-        effects: list[Effect] = (
-            [] if is_response else [self._build_hello(self.peer, now_ms, hlc_timestamp)]
-        )
-        effects.extend(
-            Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests()
-        )
+        effects: list[Effect] = [] if is_response else [self._build_hello(self.peer, now_ms, hlc_timestamp)]
+        effects.extend(Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests())
         return effects
 
     def _on_digests(self, message: sync_pb2.HaveDigests) -> list[Effect]:
@@ -489,9 +421,7 @@ class SyncSession:
                 self._acknowledgements.record_peer_position(stream, position.sequence)
                 self._divergence.record_position(stream, position)
                 if self.peer_role is PeerRole.CHILD:
-                    self._add_to_replay(
-                        stream, self._state.received(stream), position.sequence, now_ms
-                    )
+                    self._add_to_replay(stream, self._state.received(stream), position.sequence, now_ms)
         if not message.last:
             return []
         self._transition(SyncTrigger.POSITIONED)
@@ -501,9 +431,7 @@ class SyncSession:
             return [Compare(positions)]
         return self._start_streaming(now_ms)
 
-    def _add_to_replay(
-        self, stream: StreamId, parent_position: int, child_position: int, now_ms: int
-    ) -> None:
+    def _add_to_replay(self, stream: StreamId, parent_position: int, child_position: int, now_ms: int) -> None:
         if child_position > parent_position and self.scope.is_replayed(stream):
             self._replay_meter.add(stream, parent_position, child_position, now_ms)
 

@@ -114,9 +114,7 @@ class SectionDiff:
         state, (domain, lane) = self._state, self._section
         scan = StateScan(state, {entry.subject for entry in entries})
         local_applied = {
-            index: state.streams[stream].applied
-            for index, stream in streams.items()
-            if stream in state.streams
+            index: state.streams[stream].applied for index, stream in streams.items() if stream in state.streams
         }
         ranking_position = state.digests.compute_ranking_position(state, domain)
         has_same_ranking = self._includes_lag or ranking_position == peer_ranking_position
@@ -141,9 +139,7 @@ class SectionDiff:
                 differences.append(_describe(key, verification_pb2.DIFFERENCE_KIND_MISSING_HERE))
             elif sum(map(checksum, siblings)) != entry.values_sum:
                 differences.append(_describe(key, verification_pb2.DIFFERENCE_KIND_VALUE))
-            elif has_same_ranking and entry.winner != checksum(
-                pick_winner(key, siblings, state.rank)
-            ):
+            elif has_same_ranking and entry.winner != checksum(pick_winner(key, siblings, state.rank)):
                 differences.append(_describe(key, verification_pb2.DIFFERENCE_KIND_WINNER))
         return differences
 
@@ -160,14 +156,10 @@ class SectionDiff:
             ]
 
     def _is_applied_at_peer(self, siblings: Siblings, peer_applied: Mapping[Origin, int]) -> bool:
-        return self._includes_lag or all(
-            write.sequence <= peer_applied.get(write.origin, 0) for write in siblings
-        )
+        return self._includes_lag or all(write.sequence <= peer_applied.get(write.origin, 0) for write in siblings)
 
 
-def _scan(
-    state: FederationState, section: Section
-) -> Iterator[tuple[list[tuple[Key, Siblings]], bool]]:
+def _scan(state: FederationState, section: Section) -> Iterator[tuple[list[tuple[Key, Siblings]], bool]]:
     """Yields a section's keys and values in at least one page, each with whether it is the last."""
     domain, lane = section
     subjects: list[str] = []
@@ -193,12 +185,7 @@ def _get_applied(page: StateListing) -> dict[Origin, int]:
     return dict(zip(origins, page.applied, strict=False))
 
 
-def _describe(
-    key: Key, kind: verification_pb2.DifferenceKind
-) -> verification_pb2.ResourceDifference:
+def _describe(key: Key, kind: verification_pb2.DifferenceKind) -> verification_pb2.ResourceDifference:
     return verification_pb2.ResourceDifference(
-        domain=key.domain,
-        resource=key.subject[:_MAX_SUBJECT_LENGTH],
-        event_type=key.aspect,
-        kind=kind,
+        domain=key.domain, resource=key.subject[:_MAX_SUBJECT_LENGTH], event_type=key.aspect, kind=kind
     )

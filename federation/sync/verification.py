@@ -34,13 +34,7 @@ from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from souverix.internal.v1.verification_pb2 import (
-    ListState,
-    StateDigest,
-    StateListing,
-    StateReport,
-    StateVerdict,
-)
+from souverix.internal.v1.verification_pb2 import ListState, StateDigest, StateListing, StateReport, StateVerdict
 from souverix.v1.verification_pb2 import (
     MISMATCH_KIND_EVENTS,
     MISMATCH_KIND_UNSPECIFIED,
@@ -104,9 +98,7 @@ def is_compared(scope: LinkScope, section: Section) -> bool:
     if lane not in MERGED_LANES or domain not in scope.table.records or not scope.is_shared(domain):
         return False
     parent_domain = scope.peer_domain if scope.peer_role is PeerRole.PARENT else scope.own_domain
-    return lane is not Lane.TELEMETRY or not restricting_domain(
-        scope.state, OBSERVATIONS, domain, parent_domain
-    )
+    return lane is not Lane.TELEMETRY or not restricting_domain(scope.state, OBSERVATIONS, domain, parent_domain)
 
 
 class DigestHistory:
@@ -161,9 +153,7 @@ class PeerVerification:
         """Returns the sorted domains that the link may replicate, or did before."""
         return sorted(self._domains.union(scope.get_branch()))
 
-    def update_sections(
-        self, scope: LinkScope, domains: Collection[str] | None = None
-    ) -> list[Section]:
+    def update_sections(self, scope: LinkScope, domains: Collection[str] | None = None) -> list[Section]:
         """Adds the sections that the link has started to replicate, and removes those that it no longer does.
 
         Covers only `domains`, if given. Returns their replicated sections.
@@ -190,9 +180,7 @@ class PeerVerification:
         self._gaps.clear()
         self._on_change()
 
-    def build_report(
-        self, digests: Iterable[Section], verdicts: Iterable[Section], now_ms: int
-    ) -> StateReport:
+    def build_report(self, digests: Iterable[Section], verdicts: Iterable[Section], now_ms: int) -> StateReport:
         """Builds a report with the current digests and the known verdicts of the given sections."""
         state, report = self._state, StateReport()
         for section in digests if state.validity.is_final else ():
@@ -245,16 +233,9 @@ class PeerVerification:
             and ((limit := self._state.limit(stream)) is None or sequence < limit.last)
         }
         has_control = not any(section.lane is Lane.CONTROL for section in behind)
-        self._receive(
-            report,
-            create_ms,
-            now_ms,
-            lambda section, _: has_control and section not in behind,
-        )
+        self._receive(report, create_ms, now_ms, lambda section, _: has_control and section not in behind)
 
-    def receive_from_link(
-        self, report: StateReport, now_ms: int, *, is_in_sync: bool
-    ) -> list[Section]:
+    def receive_from_link(self, report: StateReport, now_ms: int, *, is_in_sync: bool) -> list[Section]:
         """Handles a report from a session, and returns the sections for which it has reached a verdict.
 
         `is_in_sync` is true if the peer has processed everything that this side has to send.
@@ -275,9 +256,7 @@ class PeerVerification:
         for message in verdicts:
             section = get_section(message)
             known = self.verdicts.get(section)
-            verdict = Verdict(
-                message.serial, message.mismatch, message.position, max(0, time_ms - message.age_ms)
-            )
+            verdict = Verdict(message.serial, message.mismatch, message.position, max(0, time_ms - message.age_ms))
             if known is not None and verdict.supersedes(known):
                 self._put(section, verdict)
 
@@ -288,11 +267,7 @@ class PeerVerification:
         self._update_verified_time()
 
     def _receive(
-        self,
-        report: StateReport,
-        report_ms: int,
-        now_ms: int,
-        is_lasting_gap: Callable[[Section, int], bool],
+        self, report: StateReport, report_ms: int, now_ms: int, is_lasting_gap: Callable[[Section, int], bool]
     ) -> list[Section]:
         self.merge_verdicts(report.verdicts, report_ms)
         state, compared = self._state, []
@@ -365,16 +340,11 @@ class LinkVerification:
         if not self._pending_domains:
             if now_ms < self._next_round_ms and (self._was_last_round_in_sync or not is_in_sync):
                 return []
-            self._next_round_ms, self._was_last_round_in_sync = (
-                now_ms + self._interval_ms,
-                is_in_sync,
-            )
+            self._next_round_ms, self._was_last_round_in_sync = (now_ms + self._interval_ms, is_in_sync)
             self._interval_ms = min(2 * self._interval_ms, MAX_INTERVAL_MS)
             self._pending_domains = self._peer.list_domains(self._scope)
             self._has_several_steps = len(self._pending_domains) > DOMAINS_PER_FRAME
-        sections = self._peer.update_sections(
-            self._scope, self._pending_domains[:DOMAINS_PER_FRAME]
-        )
+        sections = self._peer.update_sections(self._scope, self._pending_domains[:DOMAINS_PER_FRAME])
         del self._pending_domains[:DOMAINS_PER_FRAME]
         unchanged, due = [], []
         for section in sections:
@@ -391,9 +361,7 @@ class LinkVerification:
         report.in_sync, self._awaits_reply = is_in_sync, self._has_several_steps
         return [sync_pb2.Frame(state_report=report)]
 
-    def receive(
-        self, report: StateReport, wall_ms: int, *, is_in_sync: bool
-    ) -> list[sync_pb2.Frame]:
+    def receive(self, report: StateReport, wall_ms: int, *, is_in_sync: bool) -> list[sync_pb2.Frame]:
         """Handles the peer's report, and returns the frames that tell it the new verdicts.
 
         Raises `PeerError` if the report is too large.
@@ -402,9 +370,7 @@ class LinkVerification:
             raise PeerError(f"a state report has more than {SECTIONS_PER_FRAME} sections")
         domains = {digest.domain for digest in report.digests}
         domains.update(verdict.domain for verdict in report.verdicts)
-        self._peer.update_sections(
-            self._scope, sorted(domains.intersection(self._scope.get_branch()))
-        )
+        self._peer.update_sections(self._scope, sorted(domains.intersection(self._scope.get_branch())))
         compared = self._peer.receive_from_link(report, wall_ms, is_in_sync=is_in_sync)
         # A verdict without a digest is a reply. One with a digest may be from an earlier session.
         self._compared |= self._peer.verdicts.keys() & map(get_section, report.verdicts)

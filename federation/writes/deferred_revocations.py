@@ -63,8 +63,7 @@ def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
                 for grant in state.siblings(Key(domain, subject, KEY_GRANT))
                 if grant.origin.controller == write.origin.controller == state.controller
                 and grant.origin.incarnation < decided_in
-                and (generation := grant.body().first_incarnation)
-                in state.keys.list_generations(controller)
+                and (generation := grant.body().first_incarnation) in state.keys.list_generations(controller)
             )
             latest = max(forgotten_generations, default="")
             if (
@@ -88,9 +87,7 @@ def write_extension(proposal: Proposal, extension: StreamSealed) -> None:
     }
     if not extension.deferred_by:
         ends = build_cut(state, extension).streams
-        extension.streams.extend(
-            end for end in ends if get_generation(end.incarnation) in replacements
-        )
+        extension.streams.extend(end for end in ends if get_generation(end.incarnation) in replacements)
     _write_follow_up(proposal, extension)
     for grant in replacements.values():
         write_regrant(proposal, grant)
@@ -122,14 +119,7 @@ def write_regrant(proposal: Proposal, original: Write[KeyGrant]) -> None:
     grant.first_incarnation = choose_generation(previous, proposal.wall_ms, grant.public_key)
     # A forgotten grant must remain a current value until `iter_due_extensions` has seen it.
     context = context_after((original,))
-    proposal.write(
-        grant.domain,
-        original.subject,
-        KEY_GRANT,
-        grant,
-        principal=original.principal,
-        context=context,
-    )
+    proposal.write(grant.domain, original.subject, KEY_GRANT, grant, principal=original.principal, context=context)
 
 
 def _iter_replacements(
@@ -138,11 +128,7 @@ def _iter_replacements(
     """Yields a controller's current grant, if it is a replacement that the local incarnation wrote."""
     for write in state.siblings(Key(domain, f"controllers/{controller}", KEY_GRANT)):
         grant = write.body()
-        if (
-            write.origin == identity.origin
-            and grant.first_incarnation
-            and not grant.replaced_key_ids
-        ):
+        if write.origin == identity.origin and grant.first_incarnation and not grant.replaced_key_ids:
             yield write
 
 
@@ -165,9 +151,9 @@ def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[Str
     A target is replaced if this controller no longer has its events, because the child could then never reach it.
     """
     for revocation in state.validity.restrictions.list_deferred():
-        if _list_upstream(state, revocation)[:1] == (
-            identity.controller,
-        ) and not _has_reached_target(state, revocation):
+        if _list_upstream(state, revocation)[:1] == (identity.controller,) and not _has_reached_target(
+            state, revocation
+        ):
             yield revocation
 
 
@@ -176,9 +162,7 @@ def write_target(proposal: Proposal, revocation: StreamSealed) -> None:
     state, key = proposal.state, _get_target_key(revocation)
     target = RevocationTarget(streams=build_cut(state, revocation).streams)
     # A value written by the revoked controller could carry an arbitrarily large causal context.
-    own_writes = tuple(
-        write for write in state.siblings(key) if write.origin.controller == state.controller
-    )
+    own_writes = tuple(write for write in state.siblings(key) if write.origin.controller == state.controller)
     principal = f"controller:{state.controller}"
     proposal.write(*key, target, principal=principal, context=context_after(own_writes))
 
@@ -198,9 +182,7 @@ def _has_reached_target(state: FederationState, revocation: StreamSealed) -> boo
     return any(
         all(
             stream in state.streams and state.streams[stream].applied >= end.last_sequence
-            for stream, end in index_stream_ends(
-                revocation.controller, write.body().streams
-            ).items()
+            for stream, end in index_stream_ends(revocation.controller, write.body().streams).items()
         )
         for write in state.siblings(_get_target_key(revocation))
         if write.origin.controller in _list_upstream(state, revocation)

@@ -11,13 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from federation.events.aspects import (
-    AUTHORITY,
-    CERTIFICATE_AUTHORITY,
-    DOMAIN_SPEC,
-    EXISTENCE,
-    KEY_GRANT,
-)
+from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, DOMAIN_SPEC, EXISTENCE, KEY_GRANT
 from federation.events.chain import compute_key_id
 from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Aspect, Key
@@ -38,9 +32,7 @@ DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 def full_autonomy() -> authority_pb2.Autonomy:
     """Returns autonomy settings with every permission enabled."""
-    return authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
-    )
+    return authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
 
 
 def effective_conflict_strategy(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
@@ -61,9 +53,7 @@ class ConflictStrategyCache:
             return False
         if domain not in self._strategies:
             spec = self._state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
-            self._strategies[domain] = effective_conflict_strategy(
-                spec.body() if spec else domain_pb2.DomainSpec()
-            )
+            self._strategies[domain] = effective_conflict_strategy(spec.body() if spec else domain_pb2.DomainSpec())
         return self._strategies[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 
@@ -84,9 +74,7 @@ class DomainDeclaration:
     reason: str = ""
 
 
-def declare_domain(
-    write: WriteEvent, declaration: DomainDeclaration, parent_term: Term, wall_ms: int
-) -> None:
+def declare_domain(write: WriteEvent, declaration: DomainDeclaration, parent_term: Term, wall_ms: int) -> None:
     """Writes the events that create a domain. `parent_term` is the parent's current term path.
 
     Errors from `write` are propagated.
@@ -131,11 +119,7 @@ def declare_domain(
 
 
 def declare_child(
-    write: WriteEvent,
-    declaration: DomainDeclaration,
-    ca_certificates: Sequence[bytes],
-    parent_term: Term,
-    wall_ms: int,
+    write: WriteEvent, declaration: DomainDeclaration, ca_certificates: Sequence[bytes], parent_term: Term, wall_ms: int
 ) -> None:
     """Like `declare_domain`, for a domain with its own controller.
 
@@ -148,9 +132,7 @@ def declare_child(
         write(domain, subject, CERTIFICATE_AUTHORITY, ca_record)
 
 
-def retire_domain(
-    write: WriteEvent, state: FederationState, retirement: authority_pb2.Retirement
-) -> None:
+def retire_domain(write: WriteEvent, state: FederationState, retirement: authority_pb2.Retirement) -> None:
     """Writes a domain's retirement record, unless the domain is already retired.
 
     Only an upstream controller may retire a domain. Errors from `write` are propagated.

@@ -38,9 +38,7 @@ class ForwardedRequests:
         if not request_id:
             return
         previous = self._requests.pop(request, None)
-        self._requests[request] = _ForwardedRequest(
-            destination, previous.attempts + 1 if previous is not None else 1
-        )
+        self._requests[request] = _ForwardedRequest(destination, previous.attempts + 1 if previous is not None else 1)
         if len(self._requests) > MAX_TRACKED_REQUESTS:
             self._requests.popitem(last=False)
 

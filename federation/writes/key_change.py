@@ -27,9 +27,7 @@ from federation.writes.root_replacement import get_genesis_key
 from souverix.internal.v1.facts_pb2 import Genesis, KeyRetirement
 
 
-def find_key_to_retire(
-    state: FederationState, identity: Identity, key_id: str, *, may_lack_events: bool
-) -> str:
+def find_key_to_retire(state: FederationState, identity: Identity, key_id: str, *, may_lack_events: bool) -> str:
     """Returns the ID of a key that the active key `key_id` must retire now, or an empty string.
 
     With `may_lack_events`, a key's first retirement waits, because it would void the events that peers have yet to
@@ -58,11 +56,7 @@ def needs_new_incarnation(state: FederationState, identity: Identity) -> bool:
 
 def write_key_retirement(proposal: Proposal, old_key_id: str) -> None:
     """Records the final positions of a replaced key. Errors from `Proposal.write` are propagated."""
-    state, controller, domain = (
-        proposal.state,
-        proposal.identity.controller,
-        proposal.identity.domain,
-    )
+    state, controller, domain = (proposal.state, proposal.identity.controller, proposal.identity.domain)
     ends = sorted(
         (compute_stream_digest(stream), last_sequence)
         for stream in state.stream_directory.list_written_by(controller)
@@ -81,9 +75,7 @@ def write_key_retirement(proposal: Proposal, old_key_id: str) -> None:
     proposal.write(domain, subject, KEY_RETIREMENT, retirement, principal=principal)
 
 
-def check_planned_genesis(
-    state: FederationState, identity: Identity, key_id: str, genesis: Genesis
-) -> None:
+def check_planned_genesis(state: FederationState, identity: Identity, key_id: str, genesis: Genesis) -> None:
     """Raises `InvalidField` unless the root key grants a successor to the root controller's key `key_id`."""
     key, known = genesis.key, state.siblings(get_genesis_key(identity.domain))
     if not state.keys.roots.is_genesis_valid(genesis):
@@ -120,14 +112,9 @@ def _find_blocking_keys(state: FederationState, identity: Identity, incarnation:
     Peers stop reading the stream at such an event, so they never see a retirement that follows it.
     """
     controller, domain = identity.controller, identity.domain
-    stream_state = state.streams.get(
-        get_own_stream(domain, Origin(controller, incarnation), KEY_RETIREMENT)
-    )
+    stream_state = state.streams.get(get_own_stream(domain, Origin(controller, incarnation), KEY_RETIREMENT))
     return {
         key_id
         for key_id in (stream_state.find_key_ends() if stream_state else ())
-        if any(
-            each < incarnation
-            for each in state.keys.list_retiring_incarnations(controller, domain, key_id)
-        )
+        if any(each < incarnation for each in state.keys.list_retiring_incarnations(controller, domain, key_id))
     }

@@ -41,9 +41,7 @@ def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> N
     rank = proposal.state.rank
     change = max(lost_writes, key=lambda write: rank(existence_key, write))
     # The new event gets the current term. Demote it if the deletion came from a later term than the update.
-    demoted = rank(existence_key, change).term < max(
-        rank(existence_key, deletion).term for deletion in deletions
-    )
+    demoted = rank(existence_key, change).term < max(rank(existence_key, deletion).term for deletion in deletions)
     # The writer's clock may have been ahead, and the timestamp cap may not have arrived yet.
     effective_stamp = proposal.state.effective_stamp(existence_key, change)
     timestamp = min(effective_stamp, ms_to_hlc(proposal.wall_ms))

@@ -98,9 +98,7 @@ class MembershipCopies:
             return
         for key in applied_commit.select_keys(*_COLLECTIONS):
             is_copy = key.aspect == MEMBERSHIP_COPY
-            is_relevant = (
-                key.domain == self._own_domain if is_copy else bool(self._find_uncopied(key))
-            )
+            is_relevant = key.domain == self._own_domain if is_copy else bool(self._find_uncopied(key))
             if is_relevant:
                 self._pending[key] = None
         if applied_commit.authority_changed or applied_commit.select_keys(MEMBERSHIP_COPY):
@@ -138,11 +136,7 @@ class MembershipCopies:
         """
         joins = (write for key, write in self._orphans.values() if key.aspect == AUTHORITY)
         records = {record.domain: record for record in map(Write.body, joins)}
-        return [
-            records[domain]
-            for domain in sorted(records)
-            if not self._state.authority.get_record(domain)
-        ]
+        return [records[domain] for domain in sorted(records) if not self._state.authority.get_record(domain)]
 
     def _next_batch(self) -> dict[Key, list[MembershipDecision]]:
         """Examines a batch of pending keys. A key stays pending until the state shows that its write is committed."""
@@ -167,9 +161,7 @@ class MembershipCopies:
 
     def _copy_key(self, key: Key, timestamp: int = 0) -> Key:
         """Returns the key of a record's backup copy. All authority records of a domain share one copy."""
-        name = (
-            f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else timestamp}"
-        )
+        name = f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else timestamp}"
         digest = self._cipher.digest(name.encode())
         return Key(self._own_domain, f"{_COPIES}/{digest}", MEMBERSHIP_COPY)
 
@@ -195,9 +187,7 @@ class MembershipCopies:
     def _copy(self, proposal: Proposal, decision: MembershipDecision) -> None:
         """Writes an encrypted backup copy of a membership record to this controller's own domain."""
         key, write = decision
-        content = event_pb2.MembershipCopy.Content(
-            domain=key.domain, dot=dot_to_message(write.dot), event=write.raw
-        )
+        content = event_pb2.MembershipCopy.Content(domain=key.domain, dot=dot_to_message(write.dot), event=write.raw)
         proposal.write(
             *self._copy_key(key, write.stamp),
             event_pb2.MembershipCopy(ciphertext=self._cipher.encrypt(content.SerializeToString())),
@@ -215,11 +205,7 @@ class MembershipCopies:
         domain, _, aspect = decision.key
         if self._state.authority.get_path(domain) is not None:
             can_reinstate = aspect != AUTHORITY and self._is_descendant(domain)
-            return (
-                [decision]
-                if can_reinstate and _is_lost(self._state, self._own_domain, decision)
-                else []
-            )
+            return [decision] if can_reinstate and _is_lost(self._state, self._own_domain, decision) else []
         self._orphans[copy_key] = decision
         # If a domain both joined and was retired after the backup, restore both records. This keeps its ID reserved,
         # and prevents reuse of the encryption keys that it had access to.
@@ -282,20 +268,12 @@ def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecisi
     if key.aspect.grow_only:
         # A downstream controller can forge a value with the same timestamp.
         trusted_controllers = state.authority.controllers_on_path(own_domain)
-        return all(
-            value.stamp != write.stamp
-            for value in values
-            if value.origin.controller in trusted_controllers
-        )
-    return not any(
-        value.stamp == write.stamp or covers(value.context, write.dot) for value in values
-    )
+        return all(value.stamp != write.stamp for value in values if value.origin.controller in trusted_controllers)
+    return not any(value.stamp == write.stamp or covers(value.context, write.dot) for value in values)
 
 
 def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
     """Rewrites a lost record with its original author and timestamp, so that newer records still take precedence."""
     key, write = decision
     context = join([(write.context, write.dot)])
-    proposal.write(
-        *key, write.body(), principal=write.principal, stamp=write.stamp, context=context
-    )
+    proposal.write(*key, write.body(), principal=write.principal, stamp=write.stamp, context=context)

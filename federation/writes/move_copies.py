@@ -33,23 +33,11 @@ from federation.events.causality import join
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.moves import (
-    is_before_cutoff,
-    is_copy_lost,
-    may_have_lost_events,
-    reply_key,
-    stream_name,
-)
+from federation.state.moves import is_before_cutoff, is_copy_lost, may_have_lost_events, reply_key, stream_name
 from federation.state.state import FederationState
 from federation.writes.domains import effective_conflict_strategy
 from federation.writes.node_chains import ValueReader, get_next_epoch
-from federation.writes.placement import (
-    copy_write,
-    find_late_writes,
-    is_outranked,
-    move_node,
-    translate_context,
-)
+from federation.writes.placement import copy_write, find_late_writes, is_outranked, move_node, translate_context
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
@@ -121,9 +109,7 @@ def _must_move(state: FederationState, reader: ValueReader, move: DomainMove, su
     if move.phase == move_pb2.MOVE_PHASE_CANCELLED:
         # Another coordinator may have retried the move with the same successor ID.
         return domain == move.successor and write.origin.controller == move.coordinator
-    is_arrival_lost = domain == move.successor and not reader.winner(
-        Key(domain, subject, PLACEMENT)
-    )
+    is_arrival_lost = domain == move.successor and not reader.winner(Key(domain, subject, PLACEMENT))
     return (domain == move.source or is_arrival_lost) and is_before_cutoff(state, move, write)
 
 
@@ -189,8 +175,7 @@ def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple
         for kind in COPIED_KINDS
         for subject in state.iter_subjects(move.source, kind)
         for aspect, siblings in state.table.peek(move.source, subject).items()
-        if aspect in COPIED_ASPECTS
-        and (key := Key(move.source, subject, aspect)) != source_existence
+        if aspect in COPIED_ASPECTS and (key := Key(move.source, subject, aspect)) != source_existence
         for write in siblings
         if is_before_cutoff(state, move, write)
         and (
@@ -224,13 +209,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
         is_late = move.phase != move_pb2.MOVE_PHASE_COPYING
         is_demoted = is_late or is_outranked(state, key, write, state.siblings(key))
         copy_write(
-            proposal,
-            key,
-            write,
-            new_key,
-            context,
-            demoted=is_demoted,
-            body=rewrite_for_successor(write.body(), move),
+            proposal, key, write, new_key, context, demoted=is_demoted, body=rewrite_for_successor(write.body(), move)
         )
         move.copied[_stream_key(write)] = max(write.sequence, move.copied[_stream_key(write)])
         count += 1

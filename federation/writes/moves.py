@@ -45,11 +45,7 @@ from federation.state.name_collisions import find_domains_with_collision
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child, retire_domain
-from federation.writes.move_copies import (
-    copy_declarations,
-    declarations_to_copy,
-    rewrite_for_successor,
-)
+from federation.writes.move_copies import copy_declarations, declarations_to_copy, rewrite_for_successor
 from federation.writes.placement import common_ancestor, is_fully_processed
 from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1.facts_pb2 import StreamEnd
@@ -85,18 +81,12 @@ TRANSITIONS: Final[Transitions[MovePhase, MoveTrigger]] = {
     (MovePhase.ORDERED, MoveTrigger.OFFER_RECEIVED): Transition(
         MovePhase.OFFERED, "the new parent's offer is forwarded to the source domain"
     ),
-    (MovePhase.OFFERED, MoveTrigger.SOURCE_CLOSED): Transition(
-        MovePhase.COPYING, "the successor domain is created"
-    ),
+    (MovePhase.OFFERED, MoveTrigger.SOURCE_CLOSED): Transition(MovePhase.COPYING, "the successor domain is created"),
     (MovePhase.COPYING, MoveTrigger.ALL_COPIED): Transition(
         MovePhase.COPIED, "the source domain's controller can discard its event log"
     ),
-    (MovePhase.COPIED, MoveTrigger.SUCCESSOR_READY): Transition(
-        MovePhase.DONE, "the source domain is retired"
-    ),
-    (MovePhase.ORDERED, MoveTrigger.CANCEL): Transition(
-        MovePhase.CANCELLED, "nothing has changed yet"
-    ),
+    (MovePhase.COPIED, MoveTrigger.SUCCESSOR_READY): Transition(MovePhase.DONE, "the source domain is retired"),
+    (MovePhase.ORDERED, MoveTrigger.CANCEL): Transition(MovePhase.CANCELLED, "nothing has changed yet"),
     (MovePhase.OFFERED, MoveTrigger.CANCEL): Transition(
         MovePhase.CANCELLED, "the source domain resumes accepting writes"
     ),
@@ -145,9 +135,7 @@ def is_id_available(state: FederationState, successor: str) -> bool:
 def start_move(proposal: Proposal, move: DomainMove) -> None:
     """Fills in the remaining fields of a new move and writes it. Raises `NotFound` if a domain is unknown."""
     authority_table = proposal.state.authority
-    move.ancestor = common_ancestor(
-        authority_table, authority_table.records[move.source].parent, move.parent
-    )
+    move.ancestor = common_ancestor(authority_table, authority_table.records[move.source].parent, move.parent)
     move.coordinator, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
     # Consider only this controller's own IDs, because a downstream controller could write the maximum value.
     used_ids = [previous_move.order_id for previous_move in coordinated_moves(proposal.state)]
@@ -164,9 +152,7 @@ def next_trigger(state: FederationState, move: DomainMove) -> MoveTrigger | None
     match move.phase:
         case MovePhase.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
             return MoveTrigger.OFFER_RECEIVED
-        case MovePhase.OFFERED if move.source in state.authority.records and _is_ready_to_declare(
-            state, move
-        ):
+        case MovePhase.OFFERED if move.source in state.authority.records and _is_ready_to_declare(state, move):
             return MoveTrigger.SOURCE_CLOSED
         case MovePhase.COPYING | MovePhase.COPIED if move.successor in state.authority.retired:
             return MoveTrigger.SUCCESSOR_GONE
@@ -205,8 +191,7 @@ def has_revoked_key(state: FederationState, move: DomainMove) -> bool:
     else:
         keys = [read_reply(state, move, move.source).closed.public_key]
     return any(
-        state.keys.has_key(controller, key_id)
-        and state.keys.is_revoked(controller, move.source, key_id, tree)
+        state.keys.has_key(controller, key_id) and state.keys.is_revoked(controller, move.source, key_id, tree)
         for controller in tree.controllers_on_path(move.source)[:1]
         for key_id in map(compute_key_id, keys)
     )
@@ -229,10 +214,7 @@ def is_source_drained(state: FederationState, move: DomainMove) -> bool:
     return (
         reply.HasField("closed")
         and has_applied(
-            state,
-            index_stream_ends(
-                state.authority.controllers_on_path(move.source)[0], reply.closed.ends
-            ),
+            state, index_stream_ends(state.authority.controllers_on_path(move.source)[0], reply.closed.ends)
         )
         and is_fully_processed(state, move.source)
     )
@@ -241,16 +223,13 @@ def is_source_drained(state: FederationState, move: DomainMove) -> bool:
 def can_create_successor(state: FederationState, move: DomainMove) -> bool:
     """Returns whether the new domain can be created: its IDs are unused, and the source and new parent still exist."""
     records = state.authority.records
-    return (
-        is_id_available(state, move.successor) and move.source in records and move.parent in records
-    )
+    return is_id_available(state, move.successor) and move.source in records and move.parent in records
 
 
 def advance(proposal: Proposal, move: DomainMove, trigger: MoveTrigger) -> None:
     """Writes the next step of a move, updating `move` in place. Raises `WrongState` if the transition is invalid."""
     is_successor_gone = (
-        MovePhase(move.phase) in COPYING_PHASES
-        and move.successor not in proposal.state.authority.records
+        MovePhase(move.phase) in COPYING_PHASES and move.successor not in proposal.state.authority.records
     )
     if trigger is MoveTrigger.CANCEL and is_successor_gone:
         trigger = MoveTrigger.SUCCESSOR_GONE
@@ -321,18 +300,12 @@ def _list_records(state: FederationState, move: DomainMove, domain: str) -> list
     ]
 
 
-def _find_due_retirement(
-    state: FederationState, move: DomainMove
-) -> authority_pb2.Retirement | None:
+def _find_due_retirement(state: FederationState, move: DomainMove) -> authority_pb2.Retirement | None:
     phase, active = MovePhase(move.phase), state.authority.records
     if phase is MovePhase.DONE and move.source in active:
         reason = move.reason or f"moved under {move.parent}"
         return authority_pb2.Retirement(domain=move.source, reason=reason, successor=move.successor)
-    if (
-        phase is MovePhase.CANCELLED
-        and move.successor in active
-        and _list_records(state, move, move.successor)
-    ):
+    if phase is MovePhase.CANCELLED and move.successor in active and _list_records(state, move, move.successor):
         # The move was cancelled while a restore had lost the successor.
         return authority_pb2.Retirement(domain=move.successor, reason="the move was cancelled")
     return None
@@ -364,8 +337,7 @@ def _must_publish_again(state: FederationState, move: DomainMove) -> bool:
     )
     # A retry with the same successor ID replaces the records of the earlier attempt.
     return not is_recorded and not any(
-        other.successor == move.successor and other.order_id > move.order_id
-        for other in coordinated_moves(state)
+        other.successor == move.successor and other.order_id > move.order_id for other in coordinated_moves(state)
     )
 
 
@@ -389,9 +361,7 @@ def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -
     authority_table = state.authority
     domain = authority_table.find_domain_served_by(writer) or ""
     writer_reply = read_reply(state, move, domain)
-    if writer_reply.HasField("ended") and has_applied(
-        state, index_stream_ends(writer, writer_reply.ended.ends)
-    ):
+    if writer_reply.HasField("ended") and has_applied(state, index_stream_ends(writer, writer_reply.ended.ends)):
         return True
     # A retired writer is finished only if no intermediate controller could still have its events.
     retirement = find_retirement(state, domain)
@@ -455,9 +425,7 @@ def write_reply(proposal: Proposal, move: DomainMove, answer: MoveReply) -> None
     """Writes this controller's reply to a move, and closes the proposal to further requests."""
     identity = proposal.identity
     answer.order_id = move.order_id
-    proposal.write(
-        *reply_key(identity.domain, move), answer, principal=f"controller:{identity.controller}"
-    )
+    proposal.write(*reply_key(identity.domain, move), answer, principal=f"controller:{identity.controller}")
     proposal.close()
 
 
@@ -496,9 +464,7 @@ def _local_stream_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
         for stream, stream_state in proposal.state.streams.items()
         if stream.origin.controller == proposal.identity.controller and stream_state.applied
     }
-    last_sequences |= {
-        stream_id: write.sequence for stream_id, write in proposal.drafts_since(PROPOSAL_START)
-    }
+    last_sequences |= {stream_id: write.sequence for stream_id, write in proposal.drafts_since(PROPOSAL_START)}
     return [
         StreamEnd(
             domain=stream.domain,
@@ -507,8 +473,7 @@ def _local_stream_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
             last_sequence=sequence,
         )
         for stream, sequence in sorted(last_sequences.items())
-        if stream.lane is not Lane.LOCAL
-        and (not domain or (stream.domain == domain and stream.lane is not Lane.AUDIT))
+        if stream.lane is not Lane.LOCAL and (not domain or (stream.domain == domain and stream.lane is not Lane.AUDIT))
     ]
 
 
@@ -518,9 +483,7 @@ def _write_move(proposal: Proposal, move: DomainMove, *domains: str) -> None:
         if domain == proposal.identity.domain:
             continue  # The coordinator is also the new parent, and reads the source's copy.
         move.domain, key = domain, move_key(domain, move)
-        own_writes = tuple(
-            write for write in proposal.siblings(key) if write.origin.controller == move.coordinator
-        )
+        own_writes = tuple(write for write in proposal.siblings(key) if write.origin.controller == move.coordinator)
         proposal.write(*key, move, principal=move.principal, context=context_after(own_writes))
 
 
@@ -550,6 +513,4 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     )
     write = partial(proposal.write, principal=move.principal)
     ca_certificates = move.offer.certificates[:1]
-    declare_child(
-        write, declaration, ca_certificates, authority_table.get_term(move.parent), proposal.wall_ms
-    )
+    declare_child(write, declaration, ca_certificates, authority_table.get_term(move.parent), proposal.wall_ms)

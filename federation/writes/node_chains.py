@@ -74,11 +74,7 @@ def get_next_epoch(*epochs: int) -> int:
 
 
 def find_placement_chains(
-    state: FederationState,
-    reader: ValueReader,
-    subject: str,
-    domains: Sequence[str],
-    within_domain: str = "",
+    state: FederationState, reader: ValueReader, subject: str, domains: Sequence[str], within_domain: str = ""
 ) -> list[PlacementChain]:
     """Returns the placement history of each distinct node named `subject` in `domains`.
 
@@ -94,10 +90,7 @@ def find_placement_chains(
         [(domain, write)] = placements.items()
         if (placement := _decode_placement(write.raw)).domain == domain:
             return [PlacementChain(domain, placement.epoch, (domain,), 1)]
-    chains = [
-        _build_chain(state, placements, group)
-        for group in _group_connected_domains(state, placements)
-    ]
+    chains = [_build_chain(state, placements, group) for group in _group_connected_domains(state, placements)]
     if len(chains) > 1:
         chains.sort(key=functools.partial(_ownership_sort_key, state, subject, within_domain))
     return chains
@@ -128,9 +121,7 @@ def _is_valid_reference(state: FederationState, write: Write, domain: str) -> bo
     )
 
 
-def _group_connected_domains(
-    state: FederationState, placements: dict[str, Write]
-) -> Iterator[tuple[str, ...]]:
+def _group_connected_domains(state: FederationState, placements: dict[str, Write]) -> Iterator[tuple[str, ...]]:
     """Yields the groups of domains that are connected by moves of the node."""
     groups: list[set[str]] = []
     for domain, write in placements.items():
@@ -138,52 +129,32 @@ def _group_connected_domains(
         referenced_domains = {placement.domain, placement.moved_from} - {domain, ""}
         group = {
             domain,
-            *(
-                candidate
-                for candidate in referenced_domains
-                if _is_valid_reference(state, write, candidate)
-            ),
+            *(candidate for candidate in referenced_domains if _is_valid_reference(state, write, candidate)),
         }
         overlapping_groups = [other for other in groups if other & group]
-        groups = [other for other in groups if not other & group] + [
-            group.union(*overlapping_groups)
-        ]
+        groups = [other for other in groups if not other & group] + [group.union(*overlapping_groups)]
     if len(groups) > 1:
         groups = _merge_copied_nodes(state, placements, groups)
     for group in groups:
         yield tuple(domain for domain in placements if domain in group)
 
 
-def _merge_copied_nodes(
-    state: FederationState, placements: dict[str, Write], groups: list[set[str]]
-) -> list[set[str]]:
+def _merge_copied_nodes(state: FederationState, placements: dict[str, Write], groups: list[set[str]]) -> list[set[str]]:
     """Merges the groups that each claim the node, although one got it from the other.
 
     A former controller can overwrite the placement that links its domain to the next one. It would then appear to have
     an older node with the same ID.
     """
-    claims = {
-        domain
-        for domain, write in placements.items()
-        if _decode_placement(write.raw).domain == domain
-    }
+    claims = {domain for domain, write in placements.items() if _decode_placement(write.raw).domain == domain}
     for domain, placement in placements.items():
         for source, copy in _iter_existence_copies(state, domain, placement.subject):
             linked = [group for group in groups if group & claims and group & {domain, source}]
-            if (
-                len(linked) > 1
-                and source in placements
-                and _is_valid_reference(state, copy, source)
-            ):
-                groups = [group for group in groups if group not in linked] + [
-                    linked[0] | linked[1]
-                ]
+            if len(linked) > 1 and source in placements and _is_valid_reference(state, copy, source):
+                groups = [group for group in groups if group not in linked] + [linked[0] | linked[1]]
     return groups
 
 
-def _iter_existence_copies(
-    state: FederationState, domain: str, subject: str
-) -> Iterator[tuple[str, Write]]:
+def _iter_existence_copies(state: FederationState, domain: str, subject: str) -> Iterator[tuple[str, Write]]:
     """Yields the existence records that moves brought to `domain`, each after its source. They outlast placements."""
     for write in state.siblings(Key(domain, subject, EXISTENCE)):
         if source := write.event().moved_from.domain:
@@ -222,9 +193,7 @@ def _iter_arrivals(
                 yield index.run_timestamp(index.find_run(copy.sequence)), domain
 
 
-def _build_chain(
-    state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]
-) -> PlacementChain:
+def _build_chain(state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]) -> PlacementChain:
     """Determines a node's current domain from its placements. The highest epoch wins, then the older placement."""
     claim_count, candidates = 0, []
     chain = {domain: placements[domain] for domain in domains}
@@ -276,9 +245,7 @@ def _get_first_seen_offset(state: FederationState, domain: str, subject: str) ->
     The existence record is included because moves overwrite the placement record.
     """
     offsets = (
-        state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.find_offset(
-            write.sequence
-        )
+        state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.find_offset(write.sequence)
         for aspect in (EXISTENCE, PLACEMENT)
         for write in state.siblings(Key(domain, subject, aspect))
     )
@@ -295,9 +262,7 @@ def has_lost_collision(state: FederationState, subject: str, chain: PlacementCha
         )
         for domain in find_domains_with_collision(state, subject)
         if domain in chain.domains
-        for writer in (
-            write.origin.controller for write in state.siblings(collision_key(domain, subject))
-        )
+        for writer in (write.origin.controller for write in state.siblings(collision_key(domain, subject)))
     )
 
 
@@ -308,8 +273,7 @@ def find_pending_collisions(state: FederationState, subject: str) -> list[Key]:
     claimants = [
         (chain.home_domain, chain)
         for chain in find_placement_chains(state, state, subject, domains)
-        if chain.home_domain in chain.domains
-        and has_domain_in_scope(state, controller, chain.home_domain)
+        if chain.home_domain in chain.domains and has_domain_in_scope(state, controller, chain.home_domain)
     ]
     if len(claimants) < 2:
         return []
@@ -320,14 +284,7 @@ def find_pending_collisions(state: FederationState, subject: str) -> list[Key]:
     return [
         collision_key(home_domain, subject)
         for home_domain, chain in other_claimants
-        if next(
-            (
-                ancestor
-                for ancestor in table.controllers_on_path(home_domain)
-                if ancestor in owner_controllers
-            ),
-            "",
-        )
+        if next((ancestor for ancestor in table.controllers_on_path(home_domain) if ancestor in owner_controllers), "")
         == controller
         and not has_lost_collision(state, subject, chain)
         # Equal chain IDs mean the same node, with a move that has not replicated yet.
@@ -336,10 +293,7 @@ def find_pending_collisions(state: FederationState, subject: str) -> list[Key]:
 
 
 def _chain_ids(state: FederationState, subject: str, chain: PlacementChain) -> set[str]:
-    writes = (
-        (chain_domain, state.winner(Key(chain_domain, subject, PLACEMENT)))
-        for chain_domain in chain.domains
-    )
+    writes = ((chain_domain, state.winner(Key(chain_domain, subject, PLACEMENT))) for chain_domain in chain.domains)
     return {placement_chain_id(domain, write) for domain, write in writes if write is not None}
 
 

@@ -10,12 +10,7 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.state import FederationState
-from federation.state.timestamp_caps import (
-    can_cap_stream,
-    cap_key,
-    caps_for_future_events,
-    original_time_ms,
-)
+from federation.state.timestamp_caps import can_cap_stream, cap_key, caps_for_future_events, original_time_ms
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -29,9 +24,7 @@ def write_confirmations(proposal: Proposal) -> None:
             return
 
 
-def pending_confirmations(
-    state: FederationState, controller: str
-) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
+def pending_confirmations(state: FederationState, controller: str) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
     """Yields the confirmations that `controller` must write as master-of-record, skipping domains in transfer."""
     for stream, unconfirmed in state.confirmations.unconfirmed.items():
         if not state.authority.is_master_of_record(controller, stream.domain):
@@ -41,10 +34,7 @@ def pending_confirmations(
         yield (
             Key(stream.domain, subject, CONFIRMATION),
             facts_pb2.Confirmation(
-                controller=writer,
-                incarnation=incarnation,
-                lane=lane,
-                sequence=max(unconfirmed.values()),
+                controller=writer, incarnation=incarnation, lane=lane, sequence=max(unconfirmed.values())
             ),
         )
 
@@ -59,9 +49,7 @@ def conflicts_to_record(state: FederationState, controller: str) -> list[Unrecor
     ]
 
 
-def iter_pending_drop_records(
-    state: FederationState, own_domain: str
-) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
+def iter_pending_drop_records(state: FederationState, own_domain: str) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
     """Yields the records of dropped and voided events that are missing or out of date."""
     if state.authority.get_path(own_domain) is None:
         return
@@ -79,18 +67,14 @@ def iter_pending_drop_records(
                 # A replaced root has no parent that could tell it which of its decisions are void.
                 record.membership_copies.extend(state.voided.copies.get(domain, ()))
             subject = f"drops/{state.controller}/{domain}{suffix}"
-            key = Key(
-                _find_record_domain(state, own_domain, subject, record), subject, DROPPED_EVENTS
-            )
+            key = Key(_find_record_domain(state, own_domain, subject, record), subject, DROPPED_EVENTS)
             stored_record = key.read(state)
             is_outdated = record.count > 0 if stored_record is None else stored_record != record
             if is_outdated:
                 yield key, record
 
 
-def _find_record_domain(
-    state: FederationState, own_domain: str, subject: str, record: facts_pb2.DroppedEvents
-) -> str:
+def _find_record_domain(state: FederationState, own_domain: str, subject: str, record: facts_pb2.DroppedEvents) -> str:
     """Returns the domain for a record of dropped events: preferably theirs, unless the record already has another.
 
     If a revocation has voided their domain, a writer's domain is used, because every child can read `own_domain`.
@@ -154,8 +138,4 @@ def find_pending_timestamp_caps(
         # The clock has stepped back since the last commit, so no caps are pending for it yet.
         caps += caps_for_future_events(state.own_streams(), latest_ms)
     # A revocation can void a domain's declaration. No peer could apply a cap in such a domain.
-    return [
-        (cap_key(stream.domain, record), record)
-        for stream, record in caps
-        if table.get_path(stream.domain)
-    ]
+    return [(cap_key(stream.domain, record), record) for stream, record in caps if table.get_path(stream.domain)]

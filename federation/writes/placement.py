@@ -43,20 +43,10 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
 from federation.state.copies import is_user_declared, iter_writers
-from federation.state.moves import (
-    find_completed_move,
-    is_before_cutoff,
-    is_copy_lost,
-    iter_move_records,
-)
+from federation.state.moves import find_completed_move, is_before_cutoff, is_copy_lost, iter_move_records
 from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
-from federation.writes.node_chains import (
-    LAST_EPOCH,
-    find_placement_chains,
-    get_next_epoch,
-    placement_chain_id,
-)
+from federation.writes.node_chains import LAST_EPOCH, find_placement_chains, get_next_epoch, placement_chain_id
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2
@@ -65,15 +55,10 @@ from souverix.v1 import connectivity_pb2
 MOVED_ASPECTS = tuple(
     aspect
     for aspect in DECLARED
-    if aspect.options.owner == aspect_pb2.OWNER_NODE
-    and aspect != PLACEMENT
-    and aspect.lane is not Lane.LOCAL
+    if aspect.options.owner == aspect_pb2.OWNER_NODE and aspect != PLACEMENT and aspect.lane is not Lane.LOCAL
 )
 
-_IN_SYNC_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
-)
+_IN_SYNC_MODES = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
 _CONNECTED_MODES = (
     *_IN_SYNC_MODES,
     connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
@@ -99,10 +84,7 @@ def common_ancestor(table: AuthorityTable, first_domain: str, second_domain: str
         if first_ancestor == second_ancestor
     ]
     if not common_path:
-        raise NotFound(
-            f"domains {first_domain} and {second_domain} have no common ancestor",
-            domain=second_domain,
-        )
+        raise NotFound(f"domains {first_domain} and {second_domain} have no common ancestor", domain=second_domain)
     nearest: str = common_path[-1]
     return nearest
 
@@ -145,9 +127,7 @@ def move_node(
     for aspect in MOVED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
         siblings = tuple(
-            write
-            for write in proposal.siblings(old_key)
-            if is_before_cutoff(proposal.state, domain_move, write)
+            write for write in proposal.siblings(old_key) if is_before_cutoff(proposal.state, domain_move, write)
         )
         value_digests += (
             _compute_value_digest(write)
@@ -155,34 +135,17 @@ def move_node(
             if not _may_copy_late(proposal.state, write, old_domain, new_domain)
         )
         if aspect == NODE_ASSIGNMENT and assignment is not None:
-            proposal.write(
-                new_domain,
-                subject,
-                aspect,
-                assignment,
-                principal=principal,
-                unconfirmed=unconfirmed,
-            )
+            proposal.write(new_domain, subject, aspect, assignment, principal=principal, unconfirmed=unconfirmed)
         elif siblings:
             # If the node was in the new domain before, the copies supersede its stale values there.
             new_key = Key(new_domain, subject, aspect)
             context = context_after(proposal.siblings(new_key))
             for sibling in siblings:
                 demoted = is_outranked(proposal.state, old_key, sibling, siblings)
-                copy_write(
-                    proposal,
-                    old_key,
-                    sibling,
-                    new_key,
-                    context,
-                    demoted=demoted,
-                    known_until_ms=known_until_ms,
-                )
+                copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted, known_until_ms=known_until_ms)
     placement = facts_pb2.Placement(
         domain=new_domain,
-        epoch=get_next_epoch(
-            old_placement.body().epoch, *_iter_epochs(proposal, subject, old_domain)
-        ),
+        epoch=get_next_epoch(old_placement.body().epoch, *_iter_epochs(proposal, subject, old_domain)),
         moved_from_domain=old_domain,
         chain_id=placement_chain_id(old_domain, old_placement),
         reason=reason,
@@ -216,14 +179,10 @@ def _iter_epochs(proposal: Proposal, subject: str, home_domain: str) -> Iterator
                 yield PLACEMENT.require(proposal, domain, subject).epoch
 
 
-def _require_no_id_collision(
-    proposal: Proposal, subject: str, old_domain: str, new_domain: str
-) -> None:
+def _require_no_id_collision(proposal: Proposal, subject: str, old_domain: str, new_domain: str) -> None:
     """Raises `WrongState` if the move would merge the node with a different node that has the same ID."""
     state = proposal.state
-    for chain in find_placement_chains(
-        state, proposal, subject, state.domains_of_subject.get(subject, ())
-    ):
+    for chain in find_placement_chains(state, proposal, subject, state.domains_of_subject.get(subject, ())):
         if chain.claims and new_domain in chain.domains and old_domain not in chain.domains:
             raise WrongState(
                 f"cannot move {subject}: a different node with the same ID is or was in domain "
@@ -238,17 +197,11 @@ def former_placements(
     """Yields (domain, placement) for each domain that `controller` has moved the node out of."""
     for domain in state.domains_of_subject.get(subject, ()):
         placement = state.winner(Key(domain, subject, PLACEMENT))
-        if (
-            placement is not None
-            and placement.origin.controller == controller
-            and placement.body().domain != domain
-        ):
+        if placement is not None and placement.origin.controller == controller and placement.body().domain != domain:
             yield domain, placement
 
 
-def find_late_writes(
-    state: FederationState, controller: str, subject: str
-) -> list[tuple[Key, Write]]:
+def find_late_writes(state: FederationState, controller: str, subject: str) -> list[tuple[Key, Write]]:
     """Returns the uncopied writes that reached the node's former domains after `controller` moved it."""
     uncopied_writes = []
     for domain, placement in former_placements(state, controller, subject):
@@ -263,12 +216,9 @@ def find_late_writes(
                 write_offset = _commit_offset(state, domain, aspect.lane, sibling)
                 # Within the move's own commit, local writes were copied, but received events were not yet visible.
                 is_local = sibling.origin.controller == controller
-                is_late = write_offset > move_offset or (
-                    write_offset == move_offset and not is_local
-                )
+                is_late = write_offset > move_offset or (write_offset == move_offset and not is_local)
                 is_due = is_late or (
-                    has_arrived
-                    and is_copy_lost(state, domain, sibling, key._replace(domain=new_domain))
+                    has_arrived and is_copy_lost(state, domain, sibling, key._replace(domain=new_domain))
                 )
                 if is_due and _may_copy_late(state, sibling, domain, new_domain):
                     uncopied_writes.append((key, sibling))
@@ -290,8 +240,7 @@ def _may_copy_late(state: FederationState, write: Write, old_domain: str, new_do
 
 def _is_site_move(state: FederationState, old_domain: str, new_domain: str) -> bool:
     return any(
-        (move.coordinator, move.source, move.successor)
-        == (state.controller, old_domain, new_domain)
+        (move.coordinator, move.source, move.successor) == (state.controller, old_domain, new_domain)
         for domain in (new_domain, old_domain)
         for move in iter_move_records(state, domain)
     )
@@ -308,8 +257,7 @@ def find_rejected_writes(state: FederationState, subject: str) -> Iterator[tuple
             key = Key(domain, subject, aspect)
             # After a restore, values from before the move can arrive again.
             copied_dots = [
-                copy.event().moved_from.dot
-                for copy in state.siblings(key._replace(domain=placement.domain))
+                copy.event().moved_from.dot for copy in state.siblings(key._replace(domain=placement.domain))
             ]
             for write in state.siblings(key):
                 # Copying another late write advances the move's offset, but not its time.
@@ -343,29 +291,18 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
         if is_fully_processed(state, old_domain)
     }
     uncopied_writes = [
-        (key, write)
-        for key, write in find_late_writes(state, controller, subject)
-        if key.domain in placements
+        (key, write) for key, write in find_late_writes(state, controller, subject) if key.domain in placements
     ]
     for key, write in uncopied_writes:
         new_key = key._replace(domain=placements[key.domain].body().domain)
-        copy_write(
-            proposal,
-            key,
-            write,
-            new_key,
-            translate_context(proposal, key, write, new_key),
-            demoted=True,
-        )
+        copy_write(proposal, key, write, new_key, translate_context(proposal, key, write, new_key), demoted=True)
     for domain in {key.domain for key, _ in uncopied_writes}:
         placement = placements[domain]
         proposal.write(domain, subject, PLACEMENT, placement.body(), principal=placement.principal)
     return len(uncopied_writes)
 
 
-def find_partial_moves(
-    state: FederationState, controller: str, subject: str
-) -> list[Write[facts_pb2.Placement]]:
+def find_partial_moves(state: FederationState, controller: str, subject: str) -> list[Write[facts_pb2.Placement]]:
     """Returns the placements of moves by `controller` that are recorded in the new domain but not in the old one.
 
     This can happen after a restore, because a log recovers only the events that had reached its peers.
@@ -373,17 +310,14 @@ def find_partial_moves(
     placements = {
         domain: write
         for domain in state.domains_of_subject.get(subject, ())
-        if domain in state.authority.records
-        and (write := state.winner(Key(domain, subject, PLACEMENT))) is not None
+        if domain in state.authority.records and (write := state.winner(Key(domain, subject, PLACEMENT))) is not None
     }
     partial_moves = []
     for write in placements.values():
         old_domain = write.body().moved_from_domain
         if write.origin.controller == controller and old_domain in placements:
             old_placement = placements[old_domain].body()
-            is_same_node = (
-                placement_chain_id(old_domain, placements[old_domain]) == write.body().chain_id
-            )
+            is_same_node = placement_chain_id(old_domain, placements[old_domain]) == write.body().chain_id
             if (
                 is_same_node
                 and old_placement.domain == old_domain
@@ -394,10 +328,7 @@ def find_partial_moves(
 
 
 def _precedes(
-    state: FederationState,
-    domain: str,
-    write: Write[facts_pb2.Placement],
-    move: facts_pb2.Placement,
+    state: FederationState, domain: str, write: Write[facts_pb2.Placement], move: facts_pb2.Placement
 ) -> bool:
     """Returns whether a node's placement in `domain` is older than `move`.
 
@@ -422,15 +353,11 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
         for aspect in MOVED_ASPECTS:
             key, new_key = Key(old_domain, subject, aspect), Key(placement.domain, subject, aspect)
             for write in proposal.siblings(key):
-                if write.stamp > move.stamp and _may_copy_late(
-                    proposal.state, write, old_domain, placement.domain
-                ):
+                if write.stamp > move.stamp and _may_copy_late(proposal.state, write, old_domain, placement.domain):
                     context = translate_context(proposal, key, write, new_key)
                     copy_write(proposal, key, write, new_key, context, demoted=True)
         # Keep the original timestamp, so that a later move that has not been recovered yet still wins.
-        proposal.write(
-            old_domain, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp
-        )
+        proposal.write(old_domain, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp)
 
 
 def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.Placement] | None:
@@ -493,9 +420,7 @@ def _compute_value_digest(write: Write) -> bytes:
 
 
 def repeat_arrival(
-    proposal: Proposal,
-    move: Write[facts_pb2.Placement],
-    assignment: assignment_pb2.NodeAssignment | None,
+    proposal: Proposal, move: Write[facts_pb2.Placement], assignment: assignment_pb2.NodeAssignment | None
 ) -> None:
     """Writes the new domain's half of a move from `find_lost_arrival` again. See `move_node` for `assignment`.
 
@@ -514,18 +439,14 @@ def repeat_arrival(
             write(*new_key, assignment, unconfirmed=True)
             continue
         siblings = tuple(
-            value
-            for value in proposal.siblings(old_key)
-            if _may_copy_again(proposal.state, value, placement)
+            value for value in proposal.siblings(old_key) if _may_copy_again(proposal.state, value, placement)
         )
         context = context_after(proposal.siblings(new_key))
         for sibling in siblings:
             demoted = len(siblings) == 1 or is_outranked(proposal.state, old_key, sibling, siblings)
             copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted)
     assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
-    placement.assignment_generation = max(
-        (value.body().generation for value in assignments), default=0
-    )
+    placement.assignment_generation = max((value.body().generation for value in assignments), default=0)
     for domain in (new_domain, old_domain):
         write(domain, subject, PLACEMENT, placement, unconfirmed=move.unconfirmed)
 
@@ -589,9 +510,7 @@ def copy_write(
     """
     event = write.event()
     if old_key.aspect == LINK_STATE:
-        body = _get_link_after_move(
-            proposal, event.link_state, old_key.domain, new_key.domain, known_until_ms
-        )
+        body = _get_link_after_move(proposal, event.link_state, old_key.domain, new_key.domain, known_until_ms)
     report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
     proposal.write(
         *new_key,
@@ -603,13 +522,9 @@ def copy_write(
         last_write_wins=not demoted and write.last_write_wins,
         report=report if event.report_source else None,
         # Use the capped timestamp, because the old domain's caps do not apply to the copy.
-        stamp=proposal.state.timestamp_caps.effective_stamp(
-            old_key.domain, old_key.aspect.lane, write
-        ),
+        stamp=proposal.state.timestamp_caps.effective_stamp(old_key.domain, old_key.aspect.lane, write),
         moved_from=event_pb2.MovedFrom(
-            domain=old_key.domain,
-            dot=dot_to_message(write.dot),
-            context=[dot_to_message(dot) for dot in write.context],
+            domain=old_key.domain, dot=dot_to_message(write.dot), context=[dot_to_message(dot) for dot in write.context]
         ),
         context=context,
         provenance=event.provenance if event.HasField("provenance") else None,
@@ -617,17 +532,11 @@ def copy_write(
 
 
 def _get_link_after_move(
-    proposal: Proposal,
-    link: connectivity_pb2.LinkState,
-    old_domain: str,
-    new_domain: str,
-    known_until_ms: int,
+    proposal: Proposal, link: connectivity_pb2.LinkState, old_domain: str, new_domain: str, known_until_ms: int
 ) -> connectivity_pb2.LinkState:
     """Returns a node's link state in its new domain, where it is offline unless the controller stays the same."""
     get_controllers = proposal.state.authority.controllers_on_path
-    if link.mode not in _CONNECTED_MODES or get_controllers(old_domain) == get_controllers(
-        new_domain
-    ):
+    if link.mode not in _CONNECTED_MODES or get_controllers(old_domain) == get_controllers(new_domain):
         return link
     new_link = connectivity_pb2.LinkState()
     new_link.CopyFrom(link)
@@ -642,9 +551,7 @@ def _get_link_after_move(
     return new_link
 
 
-def translate_context(
-    proposal: Proposal, old_key: Key, write: Write, new_key: Key
-) -> CausalContext:
+def translate_context(proposal: Proposal, old_key: Key, write: Write, new_key: Key) -> CausalContext:
     """Translates a write's causal context from the old domain to the corresponding copies in the new domain.
 
     One controller writes all copies, and a context that covers one of its writes also covers the earlier ones. Suppose

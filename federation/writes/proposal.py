@@ -19,11 +19,7 @@ from federation.errors import InvalidWrite
 from federation.events.aliases import find_alias, protect, supersedes
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
 from federation.events.causality import CausalContext
-from federation.events.chain import (
-    EPOCH_NONCE_BYTES,
-    Signer,
-    build_sealed_runs,
-)
+from federation.events.chain import EPOCH_NONCE_BYTES, Signer, build_sealed_runs
 from federation.events.clock import HybridClock
 from federation.events.codec import (
     Term,
@@ -34,16 +30,7 @@ from federation.events.codec import (
     with_audit_timestamp,
     with_context,
 )
-from federation.events.identifiers import (
-    Aspect,
-    B,
-    Dot,
-    Identity,
-    Key,
-    Lane,
-    StreamId,
-    as_key,
-)
+from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
@@ -155,9 +142,7 @@ class Proposal:
         self._rejected_runs: list[event_pb2.QuarantinedRun] = []
         self._prepared_runs: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, StreamHead] = {}
-        self._ancestor_keys = AncestorKeys(
-            state, was_restored=identity.incarnation != FIRST_INCARNATION
-        )
+        self._ancestor_keys = AncestorKeys(state, was_restored=identity.incarnation != FIRST_INCARNATION)
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
         #: The savepoint at the start of the current request, if the driver has set it.
@@ -165,9 +150,7 @@ class Proposal:
         #: The fork repair actions to include in the commit (see `federation.writes.repair`).
         self.repair = event_pb2.LogRepair()
         #: The reason why this controller cannot currently write, or empty if it can.
-        self.signing_blocked = blocked_reason(
-            state, identity.origin, identity.domain, signer.key_id
-        )
+        self.signing_blocked = blocked_reason(state, identity.origin, identity.domain, signer.key_id)
         #: Terms started by authority records in this commit, which apply to the commit's later writes.
         self._terms: dict[str, Term] = {}
         self._strategies = ConflictStrategyCache(state)
@@ -177,9 +160,7 @@ class Proposal:
     @property
     def is_empty(self) -> bool:
         """Whether the proposal has nothing to commit."""
-        return not (
-            self._drafts or self._received_runs or self._rejected_runs or self.repair.ByteSize()
-        )
+        return not (self._drafts or self._received_runs or self._rejected_runs or self.repair.ByteSize())
 
     @property
     def is_full(self) -> bool:
@@ -294,9 +275,7 @@ class Proposal:
             report=report,
             moved_from=moved_from,
             request_digest=request_digest,
-            deletes=deletion_context(self.siblings, self.state.received, domain, subject)
-            if is_deletion
-            else None,
+            deletes=deletion_context(self.siblings, self.state.received, domain, subject) if is_deletion else None,
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
             provenance=provenance,
@@ -330,14 +309,7 @@ class Proposal:
         )
         request = self.request_mark if report is None else None
         self._add_draft(
-            _Draft(
-                stream,
-                write,
-                key,
-                self._overlay.get(key),
-                self._is_first_write_of_request(write),
-                request,
-            )
+            _Draft(stream, write, key, self._overlay.get(key), self._is_first_write_of_request(write), request)
         )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         if stream.lane is Lane.CONTROL:
@@ -415,9 +387,7 @@ class Proposal:
         """
         if not all(supersedes(context, sibling) for sibling in siblings):
             return ()
-        return tuple(
-            sorted(write.dot for write in conflicting_writes(key, siblings, self.state.rank))
-        )
+        return tuple(sorted(write.dot for write in conflicting_writes(key, siblings, self.state.rank)))
 
     # Fork repair.
 
@@ -427,12 +397,7 @@ class Proposal:
         return head or StreamHead(self.state.received(stream), self.state.chain_hash(stream))
 
     def reappend(
-        self,
-        stream: StreamId,
-        dropped_write: Write,
-        common_sequence: int,
-        *,
-        supersedes_reappended: bool,
+        self, stream: StreamId, dropped_write: Write, common_sequence: int, *, supersedes_reappended: bool
     ) -> None:
         """Stages a copy of a local event that was dropped by a truncation, keeping its timestamp, term and request.
 
@@ -460,32 +425,16 @@ class Proposal:
             if supersedes_reappended and len(reappended) > concurrent_count:
                 seen_sequences[self._origin] = reappended[-1 - concurrent_count]
         context = tuple(
-            sorted(
-                Dot(origin, last_sequence)
-                for origin, last_sequence in seen_sequences.items()
-                if last_sequence
-            )
+            sorted(Dot(origin, last_sequence) for origin, last_sequence in seen_sequences.items() if last_sequence)
         )
         sequence = self._next_sequences.get(new_stream) or self.state.received(new_stream) + 1
         context = self._build_context(key, siblings, sequence, context)
         resolves = self._resolved_dots(key, siblings, context) if len(siblings) > 1 else ()
         encoded_event = with_context(dropped_write.raw, self._origin, context, resolves)
         write = dropped_write._replace(
-            origin=self._origin,
-            sequence=sequence,
-            context=context,
-            resolves=resolves,
-            raw=encoded_event,
+            origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=encoded_event
         )
-        self._add_draft(
-            _Draft(
-                new_stream,
-                write,
-                key,
-                self._overlay.get(key),
-                self._is_first_write_of_request(write),
-            )
-        )
+        self._add_draft(_Draft(new_stream, write, key, self._overlay.get(key), self._is_first_write_of_request(write)))
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         self._closed = self._closed or dropped_write.aspect in CLOSING_ASPECTS
 
@@ -502,9 +451,7 @@ class Proposal:
 
     def revert(self, savepoint: Savepoint) -> None:
         """Discards everything written or received since the savepoint `savepoint`."""
-        for stream, write, key, previous_values, is_first, _ in reversed(
-            self._drafts[savepoint.drafts :]
-        ):
+        for stream, write, key, previous_values, is_first, _ in reversed(self._drafts[savepoint.drafts :]):
             self._next_sequences[stream] = write.sequence
             if write.aspect in (AUTHORITY, GENESIS):
                 self._terms.pop(key.domain, None)
@@ -571,9 +518,7 @@ class Proposal:
             self._rejected_runs.append(evidence)
             self.size += evidence.ByteSize() + EVENT_OVERHEAD_BYTES
 
-    def _observe_timestamps(
-        self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]
-    ) -> None:
+    def _observe_timestamps(self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]) -> None:
         """Advances the clock to a run's timestamps, or caps them if a downstream writer dated them in the future."""
         max_timestamp = max([write.stamp for write in writes if write is not None], default=0)
         if not self._clock.is_from_future(max_timestamp, self._clock_ms):
@@ -588,9 +533,7 @@ class Proposal:
             for write in writes
             if write is not None and self._clock.is_from_future(write.stamp, self._clock_ms)
         ]
-        record = build_cap(
-            stream, future_sequences, run.seal.chain_hash, self._clock.tick(self._clock_ms)
-        )
+        record = build_cap(stream, future_sequences, run.seal.chain_hash, self._clock.tick(self._clock_ms))
         principal = f"controller:{self.identity.controller}"
         self.write(*cap_key(stream.domain, record), record, principal=principal)
 
@@ -608,17 +551,11 @@ class Proposal:
         for draft in self._drafts:
             stream, write = draft.stream, draft.write
             if stream.lane is not Lane.AUDIT and (timestamps := entries.get(draft.request)):
-                write = with_audit_timestamp(
-                    write, timestamps.get(stream.domain) or max(timestamps.values())
-                )
+                write = with_audit_timestamp(write, timestamps.get(stream.domain) or max(timestamps.values()))
             yield stream, write
 
     def build(
-        self,
-        commit_id: bytes,
-        replica: str,
-        fencing_token: int,
-        epoch_nonce: bytes = bytes(EPOCH_NONCE_BYTES),
+        self, commit_id: bytes, replica: str, fencing_token: int, epoch_nonce: bytes = bytes(EPOCH_NONCE_BYTES)
     ) -> BuiltCommit:
         """Signs the staged writes and builds the commit for `state.next_offset`.
 
@@ -634,9 +571,7 @@ class Proposal:
                 self._signer, stream, self.state.chain_hash(stream), writes, epoch_nonce
             ):
                 own_runs.append(run)
-                prepared_runs[(stream, run.first_sequence)] = ReceivedRun(
-                    run.seal, run_writes, verified=True
-                )
+                prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.seal, run_writes, verified=True)
         commit = event_pb2.Commit(
             commit_id=commit_id,
             offset=self.state.next_offset,

@@ -44,9 +44,7 @@ def iter_candidate_keys(state: FederationState) -> Iterator[Key]:
 
 def is_due(state: FederationState, identity: Identity, key: Key) -> bool:
     """Returns whether `write_due` has anything to write for a candidate key."""
-    return _build_request(state, identity, key) is not None or bool(
-        _find_requested(state, identity, key)
-    )
+    return _build_request(state, identity, key) is not None or bool(_find_requested(state, identity, key))
 
 
 def write_due(proposal: Proposal, key: Key) -> None:
@@ -71,9 +69,7 @@ def _can_write(state: FederationState, identity: Identity, key: Key) -> bool:
     return state.authority.is_within(key.domain, identity.domain)
 
 
-def _build_request(
-    state: FederationState, identity: Identity, key: Key
-) -> event_pb2.PrunedValueRequest | None:
+def _build_request(state: FederationState, identity: Identity, key: Key) -> event_pb2.PrunedValueRequest | None:
     """Returns the request for a key's missing values, or None if there are none or they have been requested."""
     known, missing = context_after(state.siblings(key)), []
     for cited, sequence in state.voided.missing_predecessors.get(key, ()):
@@ -136,17 +132,10 @@ def _is_earlier_incarnation(origin: Origin, identity: Identity) -> bool:
 def _find_last_revocation(state: FederationState, domain: str) -> int:
     """Returns the log offset of the last revocation of a controller that can write to `domain`, or -1."""
     keys = (
-        Key(
-            state.authority.find_domain_served_by(controller) or "",
-            f"controllers/{controller}",
-            STREAM_SEALED,
-        )
+        Key(state.authority.find_domain_served_by(controller) or "", f"controllers/{controller}", STREAM_SEALED)
         for controller in state.authority.controllers_on_path(domain)
     )
-    return max(
-        (_get_offset(state, key.domain, write) for key in keys for write in state.siblings(key)),
-        default=-1,
-    )
+    return max((_get_offset(state, key.domain, write) for key in keys for write in state.siblings(key)), default=-1)
 
 
 def _get_offset(state: FederationState, domain: str, write: Write) -> int:
@@ -161,10 +150,7 @@ def _write_copy(proposal: Proposal, domain: str, write: Write) -> None:
     if write.origin.controller not in event.recovered_from:
         event.recovered_from.append(write.origin.controller)
     copy = write._replace(
-        context=context_after((write,)),
-        request_id="",
-        request_digest=b"",
-        raw=event.SerializeToString(),
+        context=context_after((write,)), request_id="", request_digest=b"", raw=event.SerializeToString()
     )
     stream = StreamId(domain, write.origin, write.aspect.lane)
     proposal.reappend(stream, copy, write.sequence, supersedes_reappended=False)

@@ -126,20 +126,12 @@ def check_received_run(
         # Once stored, a controller's own events are applied without checks.
         return RunDecision(Receipt.QUARANTINED, run, OUT_OF_SCOPE)
     keys = state.keys
-    if (
-        is_own_stream
-        and state.can_await_grant(stream.origin)
-        and not keys.has_key(writer.controller, run.seal.key_id)
-    ):
+    if is_own_stream and state.can_await_grant(stream.origin) and not keys.has_key(writer.controller, run.seal.key_id):
         return RunDecision(Receipt.KEY_AWAITED, run)
     if is_own_stream and stream.origin.incarnation >= writer.incarnation:
         return _classify_mismatched_run(peer, stream, run, state, OWN_STREAM_AHEAD)
     run = trim_run(run, head.received)
-    if (
-        verification is None
-        or verification.run is not run
-        or verification.previous_hash != head.chain_hash
-    ):
+    if verification is None or verification.run is not run or verification.previous_hash != head.chain_hash:
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
     if is_collapsed(run) and state.limit(stream) and not can_vouch_for(peer, stream, state):
         return RunDecision(Receipt.QUARANTINED, run, EVENTS_REMOVED)
@@ -195,9 +187,7 @@ def _is_undeclared_overrun(stream: StreamId, seal: event_pb2.Seal, state: Federa
     )
 
 
-def _may_outlive_retirement(
-    peer: str, stream: StreamId, key_id: str, state: FederationState
-) -> bool:
+def _may_outlive_retirement(peer: str, stream: StreamId, key_id: str, state: FederationState) -> bool:
     """Returns whether to store a run beyond its key's final position, which a restored writer may have set too low.
 
     An upstream controller's copy is relayed, unapplied, to the writer, which raises the final position. That
@@ -250,9 +240,7 @@ def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool)
     if len(state.blocked) < MAX_BLOCKED_STREAMS:
         return True
     writer = stream.origin.controller
-    return verified and all(
-        blocked_stream.origin.controller != writer for blocked_stream in state.blocked
-    )
+    return verified and all(blocked_stream.origin.controller != writer for blocked_stream in state.blocked)
 
 
 def _check_duplicate(
@@ -264,11 +252,7 @@ def _check_duplicate(
         return RunDecision(Receipt.DUPLICATE, run)
     if state.validity.truncations.has_adopted_from(stream, peer):
         return RunDecision(Receipt.GAP, run)
-    if (
-        is_last
-        and _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH).receipt
-        is Receipt.GAP
-    ):
+    if is_last and _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH).receipt is Receipt.GAP:
         return RunDecision(Receipt.GAP, run)
     return RunDecision(Receipt.DUPLICATE, run)
 
@@ -285,10 +269,7 @@ def _classify_mismatched_run(
     if keys.has_key(writer, run.seal.key_id):
         is_genuine = keys.is_seal_valid(stream, run.seal)
     else:
-        own_domains, peer_domains = (
-            keys.list_granted_domains(state.controller),
-            keys.list_granted_domains(peer),
-        )
+        own_domains, peer_domains = (keys.list_granted_domains(state.controller), keys.list_granted_domains(peer))
         is_upstream = any(
             state.authority.is_within(domain, peer_domain)
             for domain in own_domains - peer_domains
@@ -298,9 +279,7 @@ def _classify_mismatched_run(
         is_genuine = not own_domains or is_upstream or writer in (state.controller, peer)
     if is_genuine and state.limit(stream) is not None:
         # Neither side may have the fork that the revocation refers to, in which case reconnecting would loop forever.
-        return RunDecision(
-            Receipt.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason
-        )
+        return RunDecision(Receipt.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason)
     return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 
 
@@ -322,24 +301,17 @@ def can_vouch_for(peer: str, stream: StreamId, state: FederationState) -> bool:
     )
 
 
-def _is_outside_peer_subtree(
-    peer: str, controller: str, local_origin: Origin, state: FederationState
-) -> bool:
+def _is_outside_peer_subtree(peer: str, controller: str, local_origin: Origin, state: FederationState) -> bool:
     """Returns whether a downstream peer is sending events from a controller outside the peer's subtree.
 
     Such events must be signed with a known key. Otherwise, forged events could take the sequence numbers of the genuine
     events, which arrive over another link.
     """
     keys, is_within = state.keys, state.authority.is_within
-    own_domains, peer_domains = (
-        keys.list_granted_domains(local_origin.controller),
-        keys.list_granted_domains(peer),
-    )
+    own_domains, peer_domains = (keys.list_granted_domains(local_origin.controller), keys.list_granted_domains(peer))
     origin_domains = keys.list_granted_domains(controller)
     is_downstream = any(
-        is_within(domain, own_domain)
-        for domain in peer_domains - own_domains
-        for own_domain in own_domains
+        is_within(domain, own_domain) for domain in peer_domains - own_domains for own_domain in own_domains
     )
     return is_downstream and any(
         not any(is_within(origin_domain, peer_domain) for peer_domain in peer_domains)
@@ -347,9 +319,7 @@ def _is_outside_peer_subtree(
     )
 
 
-def _permanent_rejection_reason(
-    stream: StreamId, run: event_pb2.Run, state: FederationState
-) -> str:
+def _permanent_rejection_reason(stream: StreamId, run: event_pb2.Run, state: FederationState) -> str:
     """Returns the reason why a revocation or key retirement rules out the run, or an empty string.
 
     Storing such a run would block the genuine events.
@@ -371,10 +341,7 @@ def _permanent_rejection_reason(
     decisions = state.validity.restrictions.decisions(stream)
     return (
         ""
-        if any(
-            decision.first <= first_sequence and last_sequence <= decision.last
-            for decision in decisions
-        )
+        if any(decision.first <= first_sequence and last_sequence <= decision.last for decision in decisions)
         else reason
     )
 
@@ -403,17 +370,11 @@ def is_signed_by_revoked_key(state: FederationState, stream: StreamId, key_id: s
 def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
     """Raises `InvalidWrite` if a run is empty, does not end at its seal, or is too large."""
     if not run.events or run.first_sequence < 1:
-        raise InvalidWrite(
-            f"invalid event batch for {stream}: no events, or the first sequence number is 0"
-        )
+        raise InvalidWrite(f"invalid event batch for {stream}: no events, or the first sequence number is 0")
     if run.seal.sequence != run.first_sequence + len(run.events) - 1:
-        raise InvalidWrite(
-            f"invalid event batch for {stream}: the signature is not for the last sequence number"
-        )
+        raise InvalidWrite(f"invalid event batch for {stream}: the signature is not for the last sequence number")
     if (size_bytes := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
-        raise InvalidWrite(
-            f"event batch for {stream} is too large ({size_bytes} bytes, limit {MAX_RUN_BYTES})"
-        )
+        raise InvalidWrite(f"event batch for {stream} is too large ({size_bytes} bytes, limit {MAX_RUN_BYTES})")
 
 
 def trim_run(run: event_pb2.Run, after_sequence: int) -> event_pb2.Run:

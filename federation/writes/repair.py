@@ -32,10 +32,7 @@ def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
 
 
 def truncate(
-    proposal: Proposal,
-    streams: Mapping[StreamId, event_pb2.Seal],
-    peer: str,
-    adopted_offset: int | None = None,
+    proposal: Proposal, streams: Mapping[StreamId, event_pb2.Seal], peer: str, adopted_offset: int | None = None
 ) -> None:
     """Truncates local streams so that they can continue with the fork from `peer`.
 
@@ -47,9 +44,7 @@ def truncate(
         PeerError: If a concurrent session or import has also adopted the fork. Replaying both copies would fail.
     """
     is_contiguous = proposal.state.validity.truncations.is_adoption_contiguous
-    if adopted_offset is not None and not all(
-        is_contiguous(stream, peer, adopted_offset) for stream in streams
-    ):
+    if adopted_offset is not None and not all(is_contiguous(stream, peer, adopted_offset) for stream in streams):
         raise PeerError(f"another repair of the fork from {peer} is in progress; try again")
     repair = proposal.repair
     repair.peer = peer
@@ -94,9 +89,7 @@ def reappend_masked(proposal: Proposal) -> None:
 
     Raises `SigningKeyNotActive` if this controller cannot sign.
     """
-    for stream, write, common_sequence in list(
-        proposal.state.reappend_queue.masked_writes.values()
-    ):
+    for stream, write, common_sequence in list(proposal.state.reappend_queue.masked_writes.values()):
         if proposal.is_full:
             return
         proposal.reappend(stream, write, common_sequence, supersedes_reappended=False)
@@ -117,9 +110,7 @@ def reappend_preempted(proposal: Proposal) -> None:
             return
         values = proposal.siblings(Key(stream.domain, write.subject, write.aspect))
         # An earlier request in this commit may have replaced the write.
-        if not any(
-            each.origin == write.origin and covers(each.context, write.dot) for each in values
-        ):
+        if not any(each.origin == write.origin and covers(each.context, write.dot) for each in values):
             copy = write._replace(context=context_after((write,)))
             proposal.reappend(stream, copy, write.sequence, supersedes_reappended=False)
 

@@ -36,9 +36,7 @@ def is_genesis_pending(state: FederationState, genesis: Genesis) -> bool:
     if not state.keys.has_key(key.controller, key.key_id):
         return True
     revoked = state.validity.restrictions.revoked_incarnation(key.controller)
-    return genesis.revokes_former_keys and revoked < get_preceding_incarnation(
-        key.first_incarnation
-    )
+    return genesis.revokes_former_keys and revoked < get_preceding_incarnation(key.first_incarnation)
 
 
 def write_genesis_step(proposal: Proposal, genesis: Genesis) -> None:
@@ -61,8 +59,7 @@ def write_genesis_step(proposal: Proposal, genesis: Genesis) -> None:
         for domain in positions
         if domain != genesis.domain
         and all(
-            write.body().incarnation != incarnation
-            for write in state.siblings(Key(domain, subject, STREAM_SEALED))
+            write.body().incarnation != incarnation for write in state.siblings(Key(domain, subject, STREAM_SEALED))
         )
     ]
     for domain in subdomains[:DOMAINS_PER_COMMIT] or [genesis.domain]:
@@ -105,9 +102,7 @@ def find_later_genesis(state: FederationState, key_id: str) -> Genesis | None:
 def _write_genesis(proposal: Proposal, genesis: Genesis) -> None:
     state, origin = proposal.state, proposal.identity.origin
     if not state.keys.roots.is_genesis_valid(genesis):
-        raise WrongState(
-            f"the genesis is not signed by the current root key, {state.keys.roots.current.hex()}"
-        )
+        raise WrongState(f"the genesis is not signed by the current root key, {state.keys.roots.current.hex()}")
     if get_generation(origin.incarnation) != genesis.key.first_incarnation or state.received(
         get_own_stream(genesis.domain, origin, GENESIS)
     ):

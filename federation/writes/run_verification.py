@@ -38,9 +38,7 @@ def verify_run(
 ) -> RunVerification:
     """Verifies and decodes a run whose events must continue the hash chain from `previous_hash`."""
     if not matches_seal(previous_hash, run):
-        return RunVerification(
-            run, previous_hash, is_chain_valid=False, is_seal_valid=False, writes=None
-        )
+        return RunVerification(run, previous_hash, is_chain_valid=False, is_seal_valid=False, writes=None)
     return RunVerification(
         run,
         previous_hash,

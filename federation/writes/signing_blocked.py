@@ -23,8 +23,7 @@ _ADVICE = {
         "federation change-key)"
     ),
     KEY_NOT_VALID: (
-        "the signing key was granted for an earlier incarnation that has been revoked; replace this "
-        "controller"
+        "the signing key was granted for an earlier incarnation that has been revoked; replace this controller"
     ),
     OUT_OF_SCOPE: "the signing key was granted for a different domain; grant it for this domain on the parent",
     KEY_UNKNOWN: (
@@ -73,9 +72,7 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
 def is_in_lost_generation(state: FederationState, origin: Origin) -> bool:
     """Returns whether a restore or revocation has removed the grant of this controller's current key generation."""
     keys, (controller, incarnation) = state.keys, origin
-    if keys.list_granted_domains(controller) and get_generation(
-        incarnation
-    ) > keys.get_latest_generation(controller):
+    if keys.list_granted_domains(controller) and get_generation(incarnation) > keys.get_latest_generation(controller):
         return True
     return is_restored(origin.incarnation) and state.has_lost_generation(origin)
 

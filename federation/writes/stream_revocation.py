@@ -88,8 +88,7 @@ def streams_in_subtree(state: FederationState, controller: str, domain: str) -> 
     return sorted(
         stream
         for stream in state.streams
-        if stream.origin.controller == controller
-        and state.authority.is_within(stream.domain, domain)
+        if stream.origin.controller == controller and state.authority.is_within(stream.domain, domain)
     )
 
 
@@ -108,9 +107,7 @@ def last_valid_position(stream_state: StreamState) -> Position:
     return stream_state.received, stream_state.chain_hash
 
 
-def get_valid_positions(
-    state: FederationState, controller: str, domain: str
-) -> dict[StreamId, Position]:
+def get_valid_positions(state: FederationState, controller: str, domain: str) -> dict[StreamId, Position]:
     """Returns the last valid event of each stream that `controller` wrote in the subtree of `domain`."""
     positions = {}
     for stream in streams_in_subtree(state, controller, domain):
@@ -163,11 +160,7 @@ def build_cut(state: FederationState, deferred: facts_pb2.StreamSealed) -> facts
 
 
 def build_revocation(
-    state: FederationState,
-    controller: str,
-    domain: str,
-    positions: Mapping[StreamId, Position],
-    reason: str,
+    state: FederationState, controller: str, domain: str, positions: Mapping[StreamId, Position], reason: str
 ) -> facts_pb2.StreamSealed:
     """Builds the record that revokes a controller's streams.
 
@@ -184,10 +177,7 @@ def build_revocation(
     if not reason:
         raise InvalidWrite("reason is required for the audit log", field="reason")
     revocation = facts_pb2.StreamSealed(
-        controller=controller,
-        domain=domain,
-        incarnation=last_incarnation(state, controller),
-        reason=reason,
+        controller=controller, domain=domain, incarnation=last_incarnation(state, controller), reason=reason
     )
     if (own_incarnation := state.get_own_incarnation()) != FIRST_INCARNATION:
         revocation.author_incarnation = own_incarnation
@@ -245,17 +235,11 @@ def build_key_grant(
         valid_from = unrevoked_generations[0] if revoked_incarnation else ""
     key_id = compute_key_id(public_key)
     return facts_pb2.KeyGrant(
-        controller=controller,
-        domain=domain,
-        key_id=key_id,
-        public_key=public_key,
-        first_incarnation=valid_from,
+        controller=controller, domain=domain, key_id=key_id, public_key=public_key, first_incarnation=valid_from
     )
 
 
-def build_planned_grant(
-    proposal: Proposal, controller: str, domain: str, public_key: bytes
-) -> facts_pb2.KeyGrant:
+def build_planned_grant(proposal: Proposal, controller: str, domain: str, public_key: bytes) -> facts_pb2.KeyGrant:
     """Builds the grant for a planned key change (`federation.writes.key_change`).
 
     The new key replaces all earlier keys, including any that were granted but never used. Raises `WrongState` if the
@@ -263,9 +247,7 @@ def build_planned_grant(
     """
     state, keys = proposal.state, proposal.state.keys
     granted = keys.list_key_ids(controller, domain)
-    replaced = [
-        each for each in granted if not keys.is_revoked(controller, domain, each, state.authority)
-    ]
+    replaced = [each for each in granted if not keys.is_revoked(controller, domain, each, state.authority)]
     if not replaced:
         raise WrongState(
             f"{controller} is revoked, so it must be replaced",
@@ -273,9 +255,7 @@ def build_planned_grant(
         )
     grant = build_key_grant(state, controller, domain, public_key, proposal.wall_ms)
     if grant.key_id in granted:
-        raise WrongState(
-            f"key {grant.key_id} has already been granted to {controller}", field="public_key"
-        )
+        raise WrongState(f"key {grant.key_id} has already been granted to {controller}", field="public_key")
     grant.replaced_key_ids.extend(replaced)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, public_key))
     return grant

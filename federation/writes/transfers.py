@@ -68,13 +68,7 @@ def unknown_target_error(controller: str) -> NotFound:
 
 
 def plan_transfer(
-    state: FederationState,
-    controller: str,
-    domain: str,
-    to_controller: str,
-    *,
-    force: bool,
-    reason: str,
+    state: FederationState, controller: str, domain: str, to_controller: str, *, force: bool, reason: str
 ) -> authority_pb2.AuthorityRecord:
     """Validates a transfer request, and returns the authority record that starts, cancels or forces it.
 
@@ -88,10 +82,7 @@ def plan_transfer(
     """
     current_record = require_transferable(state, domain)
     if force and not reason:
-        raise InvalidWrite(
-            "reason is required for a forced transfer, and is recorded in the audit log",
-            field="reason",
-        )
+        raise InvalidWrite("reason is required for a forced transfer, and is recorded in the audit log", field="reason")
     target_domain = state.keys.find_domain(to_controller)
     if target_domain is None:
         raise unknown_target_error(to_controller)
@@ -103,10 +94,7 @@ def plan_transfer(
             f"{', '.join(reversed(state.authority.get_path(domain) or ()))}",
             field="to_controller",
         )
-    if (
-        to_controller == (current_record.next_master or current_record.master_of_record)
-        and not force
-    ):
+    if to_controller == (current_record.next_master or current_record.master_of_record) and not force:
         raise WrongState(
             (
                 f"a transfer of {domain} to {to_controller} is already waiting for "
@@ -127,9 +115,7 @@ def plan_transfer(
     )
 
 
-def find_missing_transfer(
-    state: FederationState, stream: StreamId
-) -> authority_pb2.AuthorityRecord | None:
+def find_missing_transfer(state: FederationState, stream: StreamId) -> authority_pb2.AuthorityRecord | None:
     """Returns the active record of the domain whose later term a stream is waiting for, or None."""
     table, progress = state.authority, state.streams[stream]
     if progress.waiting_reason != "TERM_UNKNOWN":
@@ -159,16 +145,12 @@ def find_command_to_unblock_grants(state: FederationState, domain: str) -> str:
     """
     ancestors = state.authority.list_upstream_controllers(state.controller)
     for stream in sorted(state.stream_directory.list_streams([domain])):
-        if stream.origin.controller in ancestors and (
-            record := find_missing_transfer(state, stream)
-        ):
+        if stream.origin.controller in ancestors and (record := find_missing_transfer(state, stream)):
             return format_transfer_command(record)
     return ""
 
 
-def find_pending_releases(
-    state: FederationState, controller: str
-) -> list[facts_pb2.AuthorityRelease]:
+def find_pending_releases(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
     """Returns the records that `controller` must write to release the domains that are being transferred from it."""
     return [
         facts_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
@@ -180,9 +162,7 @@ def find_pending_releases(
     ]
 
 
-def find_pending_completions(
-    state: FederationState, controller: str
-) -> list[authority_pb2.AuthorityRecord]:
+def find_pending_completions(state: FederationState, controller: str) -> list[authority_pb2.AuthorityRecord]:
     """Returns the authority records that `controller` must write to complete pending transfers of child domains.
 
     A transfer can be completed once the outgoing master-of-record has released the domain.
@@ -210,12 +190,6 @@ def is_released(state: FederationState, record: authority_pb2.AuthorityRecord) -
     )
 
 
-def _has_parent_authority(
-    state: FederationState, record: authority_pb2.AuthorityRecord, controller: str
-) -> bool:
+def _has_parent_authority(state: FederationState, record: authority_pb2.AuthorityRecord, controller: str) -> bool:
     parent_record = state.authority.records.get(record.parent)
-    return (
-        parent_record is not None
-        and parent_record.master_of_record == controller
-        and not parent_record.next_master
-    )
+    return parent_record is not None and parent_record.master_of_record == controller and not parent_record.next_master

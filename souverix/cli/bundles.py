@@ -116,11 +116,7 @@ def read_header(file: BinaryIO) -> bundle_pb2.Manifest:
 
 def find_blocked(results: Mapping[File, controller_pb2.ImportResult]) -> list[File]:
     """Returns the files that cannot be imported because earlier data is missing."""
-    return [
-        file
-        for file, result in results.items()
-        if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP
-    ]
+    return [file for file, result in results.items() if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP]
 
 
 class BundleFiles(Generic[File]):
@@ -143,9 +139,7 @@ class BundleFiles(Generic[File]):
 
         If no file is addressed to that controller, nothing is skipped, so that the import fails with an error.
         """
-        own_files = [
-            file for file in self.files if self._headers[file].audience in (controller, "")
-        ]
+        own_files = [file for file in self.files if self._headers[file].audience in (controller, "")]
         if not own_files:
             return []
         notes = [
@@ -193,9 +187,7 @@ class BundleFiles(Generic[File]):
             return [f"{_format_volumes(volumes, result)} ({descriptions[0]})"]
         return descriptions
 
-    def describe_missing_volumes(
-        self, results: Mapping[File, controller_pb2.ImportResult]
-    ) -> list[str]:
+    def describe_missing_volumes(self, results: Mapping[File, controller_pb2.ImportResult]) -> list[str]:
         """Returns a warning for each export that is incomplete."""
         return [
             f"the bundle from {result.exporter} is incomplete without {_format_volumes(volumes, result)}"
@@ -217,16 +209,13 @@ class BundleFiles(Generic[File]):
 
     def _find_missing_volumes(self, result: controller_pb2.ImportResult) -> list[int]:
         """Returns the volumes of an export that the controller lacks, and that are not among the files either."""
-        given_volumes = {
-            header.volume for header in self._headers.values() if header.set_id == result.set_id
-        }
+        given_volumes = {header.volume for header in self._headers.values() if header.set_id == result.set_id}
         return [volume for volume in result.missing_volumes if volume not in given_volumes]
 
     def _is_superseded(self, candidate: bundle_pb2.Manifest) -> bool:
         """Returns whether the exporter has a newer bundle, which includes all unacknowledged events again."""
         return any(
-            header.exporter == candidate.exporter
-            and header.create_time.seconds > candidate.create_time.seconds
+            header.exporter == candidate.exporter and header.create_time.seconds > candidate.create_time.seconds
             for header in self._headers.values()
         )
 

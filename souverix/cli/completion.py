@@ -88,21 +88,14 @@ def name_completer(*patterns: str) -> Callable[[click.Context, click.Parameter, 
 def _fetch_names(context: click.Context, collection: str, incomplete: str) -> list[str]:
     """Returns the short names of the resources in a collection. Raises `ClientError`."""
     module, request_type = LIST_REQUESTS[collection]
-    request: Any = getattr(import_module(f"souverix.v1.{module}"), request_type)(
-        page_size=MAX_NAMES
-    )
+    request: Any = getattr(import_module(f"souverix.v1.{module}"), request_type)(page_size=MAX_NAMES)
     if collection == "nodes":
         request.filter = f'id = "{incomplete}*"'
         request.read_mask.paths.append("name")
     settings = replace(
-        client_context(get_global_settings(context)),
-        timeout_s=MAX_WAIT_S / 2,
-        retry_for_s=0,
-        auto_renew=False,
+        client_context(get_global_settings(context)), timeout_s=MAX_WAIT_S / 2, retry_for_s=0, auto_renew=False
     )
     with Client(settings) as client:
         reply = client.call(request)
-    items = next(
-        getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.is_repeated
-    )
+    items = next(getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.is_repeated)
     return ["/".join(item.name.split("/")[1::2]) for item in items]

@@ -13,13 +13,7 @@ from typing import Any
 
 import click
 
-from souverix.cli.documents import (
-    Encrypt,
-    edit_configuration,
-    read_configuration,
-    read_secret,
-    split_assignment,
-)
+from souverix.cli.documents import Encrypt, edit_configuration, read_configuration, read_secret, split_assignment
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
@@ -128,9 +122,7 @@ class ComponentEdits:
         return [document.SerializeToString(deterministic=True) for document in self._files.values()]
 
     def apply_to(
-        self,
-        spec: policy_pb2.PolicySpec | node_pb2.DesiredState,
-        find_components: Callable[[], Collection[str]],
+        self, spec: policy_pb2.PolicySpec | node_pb2.DesiredState, find_components: Callable[[], Collection[str]]
     ) -> None:
         """Applies the edits to the components in `spec`, and removes components that end up empty.
 
@@ -157,9 +149,7 @@ class ComponentEdits:
                 "check the component name; to remove an inherited value, use --config "
                 f"{name}:{edit.unset_keys[0]}=null",
             )
-        edit_configuration(
-            component.configuration, edit.assignments, edit.secrets, self._encrypt, edit.unset_keys
-        )
+        edit_configuration(component.configuration, edit.assignments, edit.secrets, self._encrypt, edit.unset_keys)
 
 
 def fetch_reported_components(session: Session, **selection: Any) -> set[str]:
@@ -180,9 +170,7 @@ def get_node_component_names(node: node_pb2.Node) -> set[str]:
     }
 
 
-def _group_by_component(
-    option_values: Mapping[str, Any], default_name: str
-) -> dict[str, _ComponentEdit]:
+def _group_by_component(option_values: Mapping[str, Any], default_name: str) -> dict[str, _ComponentEdit]:
     """Groups the option values by component."""
     edits: dict[str, _ComponentEdit] = defaultdict(_ComponentEdit)
 

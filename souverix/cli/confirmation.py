@@ -69,11 +69,7 @@ class Subtree:
 def any_of(filters: Iterable[str]) -> str:
     """Joins node filters with OR. If any filter is empty (matches all nodes), returns an empty filter."""
     unique_filters = sorted(set(filters))
-    return (
-        ""
-        if "" in unique_filters
-        else " OR ".join(f"({expression})" for expression in unique_filters)
-    )
+    return "" if "" in unique_filters else " OR ".join(f"({expression})" for expression in unique_filters)
 
 
 def confirm(session: Session, node_count: int | None, option_values: Mapping[str, Any]) -> None:
@@ -85,19 +81,14 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
     session.changed_node_count = node_count
     if node_count is not None and node_count <= MAX_NODES_WITHOUT_PROMPT:
         return
-    nodes = (
-        "an unknown number of nodes"
-        if node_count is None
-        else f"up to {format_count(node_count, 'node')}"
-    )
+    nodes = "an unknown number of nodes" if node_count is None else f"up to {format_count(node_count, 'node')}"
     if option_values.get("yes") or option_values.get("validate_only"):
         session.output.note(f"this changes {nodes}")
     elif sys.stdin.isatty():
         click.confirm(f"This changes {nodes}. Continue?", abort=True, err=True)
     else:
         raise BadInput(
-            f"this would change {nodes} and requires confirmation, but stdin is not a terminal; "
-            "nothing was changed",
+            f"this would change {nodes} and requires confirmation, but stdin is not a terminal; nothing was changed",
             "add --yes to confirm",
         )
 

@@ -21,20 +21,14 @@ RETRY_FOR_S = 2.0
 
 def client_context(settings: ChainMap[str, Any]) -> Context:
     """Builds the client context from the global options, environment and contexts file. Raises `BadInput`."""
-    resolved_context = resolve_context(
-        settings.maps[0].get("context", ""), context_fields(settings)
-    )
+    resolved_context = resolve_context(settings.maps[0].get("context", ""), context_fields(settings))
     return Context(**{"retry_for_s": RETRY_FOR_S, **resolved_context})
 
 
 def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
     """Returns the context fields that were set on the command line. Raises `BadInput` for an invalid --timeout."""
     command_line = settings.maps[0]
-    values = {
-        field.name: command_line[field.name]
-        for field in fields(Context)
-        if field.name in command_line
-    }
+    values = {field.name: command_line[field.name] for field in fields(Context) if field.name in command_line}
     values.pop("traceparent", None)  # Specific to one invocation; see `Session.trace`.
     values.pop("restore_proof", None)  # Never stored in a context.
     if "timeout" in command_line:
@@ -73,12 +67,7 @@ class Connection(Client):
         durable_at = getattr(request, "durable_at", "")
         receipt: Any = getattr(reply, "receipt", None)
         # The receipt of a dry run has no domain.
-        if (
-            durable_at
-            and receipt.domain
-            and durable_at not in receipt.durable_at
-            and not self.late_write
-        ):
+        if durable_at and receipt.domain and durable_at not in receipt.durable_at and not self.late_write:
             self.late_write = WaitedTooLong(
                 f"the write was committed, but is not yet known to be durable at {durable_at}; it is "
                 f"durable at: {', '.join(receipt.durable_at) or 'no known domain'}",

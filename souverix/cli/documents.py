@@ -42,9 +42,7 @@ def path_within_configuration(field_path: tuple[str, ...]) -> tuple[str, ...]:
     Raises BadInput if the field is not inside a configuration.
     """
     for index, name in enumerate(field_path[:-1]):
-        if name in ("configuration", "document") and field_path[index - 1 : index] != (
-            "components",
-        ):
+        if name in ("configuration", "document") and field_path[index - 1 : index] != ("components",):
             return field_path[index + 1 :]
     raise BadInput(
         f"{'.'.join(field_path)} is marked as secret, but only configuration values can be secret",
@@ -56,9 +54,7 @@ def split_assignment(text: str) -> tuple[str, str]:
     """Splits KEY=VALUE. Raises BadInput."""
     key, equals, value = text.partition("=")
     if not equals or not key.strip():
-        raise BadInput(
-            f"invalid value {text!r}: expected KEY=VALUE", "use a value such as stir.mode=enforce"
-        )
+        raise BadInput(f"invalid value {text!r}: expected KEY=VALUE", "use a value such as stir.mode=enforce")
     return key.strip(), value
 
 
@@ -106,10 +102,7 @@ def edit_configuration(
         parent_struct = struct
         *parents, field_name = key.split(".")
         for parent in parents:
-            if (
-                parent in parent_struct
-                and parent_struct.fields[parent].WhichOneof("kind") != "struct_value"
-            ):
+            if parent in parent_struct and parent_struct.fields[parent].WhichOneof("kind") != "struct_value":
                 raise BadInput(f"cannot set {key}: {parent} is not a mapping")
             parent_struct = parent_struct.get_or_create_struct(parent)
         parse_into({field_name: value}, parent_struct, f"the value of {key}", merge=True)
@@ -166,9 +159,7 @@ def encrypt_mapping(document: Any, location: str, encrypt: Encrypt) -> dict[str,
     """Returns a document with its secrets encrypted. Raises BadInput if it is not a mapping."""
     document = _encrypt_secrets(document, encrypt, ())
     if not isinstance(document, dict):
-        raise BadInput(
-            f"{location} is not a mapping", "provide a document with `name: value` fields"
-        )
+        raise BadInput(f"{location} is not a mapping", "provide a document with `name: value` fields")
     return document
 
 
@@ -178,19 +169,13 @@ def read_text(path: str) -> tuple[str, str]:
     Raises BadInput and FilesUnusable.
     """
     display_name = "standard input" if path == "-" else path
-    data = (
-        sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
-        if path == "-"
-        else read_bounded(Path(path), MAX_INPUT_BYTES)
-    )
+    data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1) if path == "-" else read_bounded(Path(path), MAX_INPUT_BYTES)
     if len(data) > MAX_INPUT_BYTES:
         raise BadInput(f"{display_name} is larger than {MAX_INPUT_BYTES} bytes")
     try:
         return display_name, data.decode("utf-8")
     except UnicodeDecodeError as error:
-        raise BadInput(
-            f"{display_name} is not UTF-8 text: {error.reason} at byte {error.start}"
-        ) from error
+        raise BadInput(f"{display_name} is not UTF-8 text: {error.reason} at byte {error.start}") from error
 
 
 def read_secret(assignment: str) -> tuple[str, str]:
@@ -202,9 +187,7 @@ def read_secret(assignment: str) -> tuple[str, str]:
     display_name, text = read_text(path)
     secret = text.removesuffix("\n").removesuffix("\r")
     if not secret:
-        raise BadInput(
-            f"failed to read the secret: {display_name} is empty", "provide a non-empty secret"
-        )
+        raise BadInput(f"failed to read the secret: {display_name} is empty", "provide a non-empty secret")
     return key, secret
 
 
@@ -213,18 +196,13 @@ def _encrypt_secrets(value: Any, encrypt: Encrypt, field_path: tuple[str, ...]) 
     if isinstance(value, Secret):
         return encrypt(value.text, field_path)
     if isinstance(value, dict):
-        return {
-            name: _encrypt_secrets(child, encrypt, (*field_path, name))
-            for name, child in value.items()
-        }
+        return {name: _encrypt_secrets(child, encrypt, (*field_path, name)) for name, child in value.items()}
     if isinstance(value, list):
         return [_encrypt_secrets(item, encrypt, field_path) for item in value]
     return value
 
 
-def read_resource(
-    path: str, noun: str, kind: type[Resource], encrypt: Encrypt = reject_secret
-) -> Resource:
+def read_resource(path: str, noun: str, kind: type[Resource], encrypt: Encrypt = reject_secret) -> Resource:
     """Reads a resource from a file. Raises BadInput and FilesUnusable.
 
     Args:
@@ -233,9 +211,7 @@ def read_resource(
         kind: The resource's message type.
         encrypt: Encrypts values that are tagged !secret.
     """
-    document = read_document(
-        path, lambda text, names: encrypt(text, path_within_configuration(names))
-    )
+    document = read_document(path, lambda text, names: encrypt(text, path_within_configuration(names)))
     if set(document) == {noun} and isinstance(document[noun], dict):
         document = document[noun]
     resource: Any = kind()

@@ -30,9 +30,7 @@ def add_edit(kind: Resource) -> None:
 
         _, current_resource = kind.fetch(session, name)
         declared_fields = kind.declared_fields(current_resource)
-        document = {
-            section: declared_fields.get(section, {}) for section in kind.writable_json_names
-        }
+        document = {section: declared_fields.get(section, {}) for section in kind.writable_json_names}
         with tempfile.NamedTemporaryFile(
             "w", encoding="utf-8", prefix="souverixctl-edit-", suffix=".yaml", delete=False
         ) as file:
@@ -44,9 +42,7 @@ def add_edit(kind: Resource) -> None:
         except BaseException as error:
             session.output.note(f"your changes were saved to {file.name}", "")
             if isinstance(error, ApiError) and error.reason == ETAG_MISMATCH:
-                error.next_step = (
-                    "the resource was modified while you were editing it; edit it again"
-                )
+                error.next_step = "the resource was modified while you were editing it; edit it again"
             raise
         Path(file.name).unlink()
 
@@ -60,11 +56,7 @@ def add_edit(kind: Resource) -> None:
 
 
 def _apply_file(
-    session: Session,
-    kind: Resource,
-    current_resource: Any,
-    path: str,
-    option_values: Mapping[str, Any],
+    session: Session, kind: Resource, current_resource: Any, path: str, option_values: Mapping[str, Any]
 ) -> None:
     """Updates the resource fields that were changed in the edited file. Raises `BadInput` and `ApiError`."""
     document = read_document(path)
@@ -80,27 +72,21 @@ def _apply_file(
     paths = [
         f"{section}.{field}"
         for section in kind.writable
-        for field in _find_changed_fields(
-            getattr(original_resource, section), getattr(edited_resource, section)
-        )
+        for field in _find_changed_fields(getattr(original_resource, section), getattr(edited_resource, section))
     ]
     if not paths:
         session.output.note("nothing was changed")
         return
     edited_resource.name, edited_resource.etag = current_resource.name, current_resource.etag
     reply = kind.update(session, edited_resource, paths, option_values)
-    kind.present_write(
-        session, reply, current_resource.name, f"changed: {', '.join(paths)}", option_values
-    )
+    kind.present_write(session, reply, current_resource.name, f"changed: {', '.join(paths)}", option_values)
 
 
 def _find_changed_fields(before: Any, after: Any) -> list[str]:
     old_fields, new_fields = (
         {field.name: value for field, value in message.ListFields()} for message in (before, after)
     )
-    return [
-        name for name in old_fields | new_fields if old_fields.get(name) != new_fields.get(name)
-    ]
+    return [name for name in old_fields | new_fields if old_fields.get(name) != new_fields.get(name)]
 
 
 def add_label(kind: Resource) -> None:
@@ -113,9 +99,7 @@ def add_label(kind: Resource) -> None:
     changes = click.argument("changes", metavar="KEY=VALUE|KEY-...", nargs=-1, required=True)
     help = f"Change the labels of {kind.with_article}.\n\n{LABELS_HELP}"
     example = f"{kind.example} team=network draft-"
-    kind.add_command(
-        verbs.label, run, help, example, kind.argument, changes, options.change_options
-    )
+    kind.add_command(verbs.label, run, help, example, kind.argument, changes, options.change_options)
 
 
 def parse_label_changes(texts: Sequence[str]) -> dict[str, str | None]:
@@ -133,18 +117,12 @@ def parse_label_changes(texts: Sequence[str]) -> dict[str, str | None]:
             raise BadInput(f"label {key} is specified more than once", "remove the duplicate")
         changes[key] = value if equals else None
     if not changes:
-        raise BadInput(
-            "no label specified", "use site=harbour to set a label, or site- to remove it"
-        )
+        raise BadInput("no label specified", "use site=harbour to set a label, or site- to remove it")
     return changes
 
 
 def write_labels(
-    session: Session,
-    kind: Resource,
-    name: str,
-    changes: Mapping[str, str | None],
-    option_values: Mapping[str, Any],
+    session: Session, kind: Resource, name: str, changes: Mapping[str, str | None], option_values: Mapping[str, Any]
 ) -> Any:
     """Updates a resource's labels and returns the reply. Raises `ApiError`.
 
@@ -159,13 +137,9 @@ def write_labels(
 
     def write() -> Any:
         _, current_resource = kind.fetch(session, name)
-        updated_resource = kind.message(
-            name=name, etag=option_values.get("etag") or current_resource.etag
-        )
+        updated_resource = kind.message(name=name, etag=option_values.get("etag") or current_resource.etag)
         labels = {**current_resource.spec.labels, **changes}
-        updated_resource.spec.labels.update(
-            {key: value for key, value in labels.items() if value is not None}
-        )
+        updated_resource.spec.labels.update({key: value for key, value in labels.items() if value is not None})
         return kind.update(session, updated_resource, ["spec.labels"], option_values)
 
     return write() if option_values.get("etag") else retry_on_etag_mismatch(write)

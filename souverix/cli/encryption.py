@@ -21,12 +21,7 @@ from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import read_roots
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.secret_messages import check_domain_key, verify_key_endorsement
-from souverix.trust.secret_values import (
-    decode_public_key,
-    encrypt_secret,
-    encryption_key_id,
-    parse_key_domain,
-)
+from souverix.trust.secret_values import decode_public_key, encrypt_secret, encryption_key_id, parse_key_domain
 from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2, secret_pb2
 
 if TYPE_CHECKING:
@@ -74,9 +69,7 @@ def _wait_for_domain_key(session: Session, domain: str) -> secret_pb2.SecretKey:
     return reply.key
 
 
-def _verify_domain_key(
-    session: Session, key: secret_pb2.SecretKey, domain: str, key_holder: str | None
-) -> str:
+def _verify_domain_key(session: Session, key: secret_pb2.SecretKey, domain: str, key_holder: str | None) -> str:
     """Verifies a domain's encryption key and returns a description of the result for display.
 
     Raises BadInput unless the key is signed by the controller of `domain` or of its ancestor `key_holder`.
@@ -89,9 +82,7 @@ def _verify_domain_key(
         # The expected signer comes from the user, because a malicious controller could name itself as the key holder.
         for signer_domain in filter(None, (domain, key_holder)):
             try:
-                chain = check_domain_key(
-                    key, signer_domain, _fetch_domain_path(session, domain), roots
-                )
+                chain = check_domain_key(key, signer_domain, _fetch_domain_path(session, domain), roots)
                 return f"signed by {chain.identity} in {'/'.join(chain.path)}"
             except CertificateRejected as error:
                 problem = str(error)
@@ -119,14 +110,11 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
     """
     node = name.removeprefix("nodes/")
     read_mask = FieldMask(paths=["agent_key", "domain"])
-    node_resource = session.connection.call(
-        node_pb2.GetNodeRequest(name=name, read_mask=read_mask)
-    ).node
+    node_resource = session.connection.call(node_pb2.GetNodeRequest(name=name, read_mask=read_mask)).node
     published_key = node_resource.agent_key.encryption_key
     if not published_key.public_key:
         raise BadInput(
-            f"node {node} has no encryption key yet",
-            "retry after the node's agent has connected and published its key",
+            f"node {node} has no encryption key yet", "retry after the node's agent has connected and published its key"
         )
     try:
         key = decode_public_key(published_key.public_key)
@@ -146,9 +134,7 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
                 "do not send the secret; check the node certificate and restart the agent",
             ) from error
         verification = f"signed by {owner}"
-    session.output.note(
-        f"encrypting secrets with key {encryption_key_id(key)} of node {node}, {verification}"
-    )
+    session.output.note(f"encrypting secrets with key {encryption_key_id(key)} of node {node}, {verification}")
     return key
 
 
@@ -160,22 +146,16 @@ def _read_trusted_roots(session: Session) -> Sequence[x509.Certificate] | None:
     return read_roots(Path(context.ca) if context.ca else Path(context.tls, "roots.pem"))
 
 
-def _verify_node_key(
-    node: str, key: reconnect_pb2.EncryptionKey, roots: Sequence[x509.Certificate]
-) -> Identity:
+def _verify_node_key(node: str, key: reconnect_pb2.EncryptionKey, roots: Sequence[x509.Certificate]) -> Identity:
     """Verifies that a node signed its encryption key, and returns the node's identity. Raises CertificateRejected."""
-    owner = verify_key_endorsement(
-        key, encryption_key_message(node, key.public_key), roots
-    ).identity
+    owner = verify_key_endorsement(key, encryption_key_message(node, key.public_key), roots).identity
     if owner.name != node or owner.kind not in (Kind.NODE, Kind.RELAY):
         raise CertificateRejected(Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner}")
     return owner
 
 
 def _fetch_domain_path(session: Session, domain: str) -> Sequence[str]:
-    return session.connection.call(
-        domain_pb2.GetDomainRequest(name=f"domains/{domain}")
-    ).domain.path
+    return session.connection.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}")).domain.path
 
 
 def _check_issuing_domain(session: Session, owner: Identity, domain: str) -> None:
@@ -185,6 +165,5 @@ def _check_issuing_domain(session: Session, owner: Identity, domain: str) -> Non
     """
     if owner.domain not in _fetch_domain_path(session, domain):
         raise CertificateRejected(
-            Reason.OUT_OF_SCOPE,
-            f"the certificate belongs to {owner}, but the node is in domain {domain}",
+            Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner}, but the node is in domain {domain}"
         )

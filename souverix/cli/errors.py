@@ -8,13 +8,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
 from souverix.join.errors import JoinRejected, JoinUnavailable
-from souverix.trust.errors import (
-    FilesUnusable,
-    KeyUnavailable,
-    KeyUnreadable,
-    NameInvalid,
-    TrustError,
-)
+from souverix.trust.errors import FilesUnusable, KeyUnavailable, KeyUnreadable, NameInvalid, TrustError
 
 _EXIT_CODES: Mapping[object, ExitCode] = {
     BadInput: ExitCode.USAGE,

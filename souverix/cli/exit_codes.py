@@ -23,10 +23,7 @@ class ExitCode(IntEnum):
     NOT_FOUND = 3, "resource not found"
     CONFLICT = 4, "conflict: resource already exists, etag mismatch, or failed precondition"
     DENIED = 5, "authentication failed or permission denied"
-    UNAVAILABLE = (
-        6,
-        "controller unreachable or overloaded, link down, or write outcome unknown",
-    )
+    UNAVAILABLE = (6, "controller unreachable or overloaded, link down, or write outcome unknown")
     TIMEOUT = 7, "timed out; a write may still have been applied"
     NOT_INTACT = 8, "integrity verification failed"
     DIFFERENT = 9, "the live configuration differs from the files"

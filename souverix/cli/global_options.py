@@ -43,9 +43,7 @@ def _store_option(context: click.Context, option: click.Parameter, value: Any) -
         get_global_settings(context).maps[source is ParameterSource.ENVIRONMENT][key] = value
 
 
-def complete_context(
-    context: click.Context, parameter: click.Parameter, incomplete: str
-) -> list[str]:
+def complete_context(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Completes context names. This is a click `shell_complete` callback."""
     # Imported lazily because the client loads gRPC.
     from souverix.client import BadInput
@@ -138,10 +136,7 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
             attributes |= {"envvar": variable, "show_envvar": True}
         if name == "--output":
             # Eager, so that it is parsed before --version runs.
-            attributes |= {
-                "type": click.Choice([choice.value for choice in Format]),
-                "is_eager": True,
-            }
+            attributes |= {"type": click.Choice([choice.value for choice in Format]), "is_eager": True}
         if name == "--context":
             attributes["shell_complete"] = complete_context
         names = ["-o", name] if name == "--output" else [name]
@@ -149,13 +144,6 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
             # Use a distinct name, because click would share the value with a subcommand's `principal` parameter.
             names.append("own_principal")
         options.append(
-            click.Option(
-                names,
-                expose_value=False,
-                callback=_store_option,
-                hidden=hidden,
-                help=text,
-                **attributes,
-            )
+            click.Option(names, expose_value=False, callback=_store_option, hidden=hidden, help=text, **attributes)
         )
     return options

@@ -38,9 +38,6 @@ class Group(DeferringGroup):
         self, formatter: click.HelpFormatter, heading: str, names: Iterable[str], width: int = 0
     ) -> None:
         """Lists commands with their full summaries, which click would truncate. Names are padded to `width`."""
-        rows = [
-            (name.ljust(width), self.commands[name].get_short_help_str(sys.maxsize))
-            for name in names
-        ]
+        rows = [(name.ljust(width), self.commands[name].get_short_help_str(sys.maxsize)) for name in names]
         with formatter.section(heading):
             formatter.write_dl(rows)

@@ -2,15 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import (
-    Callable,
-    Collection,
-    Iterable,
-    Iterator,
-    Mapping,
-    MutableSequence,
-    Sequence,
-)
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from typing import Any, TypeVar
 
 import click
@@ -64,21 +56,13 @@ def options(
         labeled_kinds = "nodes, domains, policies, jobs, relationships, artifacts and role bindings"
         reason = "these resources have no labels"
         decorators.append(
-            _unsupported_option(
-                "-l --selector SELECTOR",
-                reason,
-                f"-l is only supported when listing {labeled_kinds}",
-            )
+            _unsupported_option("-l --selector SELECTOR", reason, f"-l is only supported when listing {labeled_kinds}")
         )
     if watch or (descriptor and _find_watch_request(descriptor)):
-        decorators.append(
-            option("-w --watch", "After listing, watch for changes until interrupted.")
-        )
+        decorators.append(option("-w --watch", "After listing, watch for changes until interrupted."))
     else:
         decorators.append(
-            _unsupported_option(
-                "-w --watch", "these resources cannot be watched", "poll by rerunning the command"
-            )
+            _unsupported_option("-w --watch", "these resources cannot be watched", "poll by rerunning the command")
         )
     if "page_size" in fields:
         help = "Maximum number of entries, or 0 for all. Ignored when watching."
@@ -91,21 +75,16 @@ def _unsupported_option(usage: str, reason: str, next_step: str) -> Decorator:
 
     def reject(context: click.Context, parameter: click.Parameter, value: object) -> None:
         if value not in (None, False):
-            raise BadInput(
-                f"{context.command_path} does not support {parameter.opts[0]}: {reason}", next_step
-            )
+            raise BadInput(f"{context.command_path} does not support {parameter.opts[0]}: {reason}", next_step)
 
-    return option(
-        usage, f"Not supported: {reason}.", hidden=True, expose_value=False, callback=reject
-    )
+    return option(usage, f"Not supported: {reason}.", hidden=True, expose_value=False, callback=reject)
 
 
 def reject_selector(option_values: Mapping[str, Any]) -> None:
     """Raises `BadInput` if a selector or filter is set. Called by commands that were given a resource name."""
     if any(map(option_values.get, ("selector", "filter", "node_filter"))):
         raise BadInput(
-            "a name cannot be combined with -l, --filter or another filter",
-            "remove either the name or the filter",
+            "a name cannot be combined with -l, --filter or another filter", "remove either the name or the filter"
         )
 
 
@@ -133,9 +112,7 @@ def send_list(
     """
     apply_options(request, option_values)
     if option_values.get("watch"):
-        send_watch(
-            session, _to_watch_request(request, only_name), option_values, columns, only_name
-        )
+        send_watch(session, _to_watch_request(request, only_name), option_values, columns, only_name)
     selector: Selector | None = option_values.get("selector")
     predicate = (lambda item: selector.matches(item.spec.labels)) if selector else None
     reply: Any = fetch_list(session, request, option_values.get("limit", 0), predicate)
@@ -145,10 +122,7 @@ def send_list(
 
 
 def fetch_list(
-    session: Session,
-    request: Unary[Reply],
-    limit: int,
-    predicate: Callable[[Any], bool] | None = None,
+    session: Session, request: Unary[Reply], limit: int, predicate: Callable[[Any], bool] | None = None
 ) -> Reply:
     """Fetches the first `limit` items (0 for all) that satisfy `predicate`. Raises `ApiError`."""
     if not hasattr(request, "page_size"):
@@ -159,9 +133,7 @@ def fetch_list(
         items = list_items(reply)
         matches = list(filter(predicate, items))
         if 0 < limit < len(matches):
-            session.output.note(
-                f"showing only the first {limit} results; set `limit` to 0 to show all"
-            )
+            session.output.note(f"showing only the first {limit} results; set `limit` to 0 to show all")
         del items[:]
         items.extend(matches[: limit or None])
     return reply
@@ -174,11 +146,7 @@ def list_items(reply: Any) -> MutableSequence[Any]:
 
 
 def send_watch(
-    session: Session,
-    request: Any,
-    option_values: Mapping[str, Any],
-    columns: Columns,
-    only_name: str = "",
+    session: Session, request: Any, option_values: Mapping[str, Any], columns: Columns, only_name: str = ""
 ) -> None:
     """Sends a Watch request, and prints the current state and then each change.
 
@@ -191,9 +159,7 @@ def send_watch(
     print_changes(session, replies, columns)
 
 
-def _filter_replies(
-    replies: Iterable[Any], only_name: str, selector: Selector | None
-) -> Iterator[Any]:
+def _filter_replies(replies: Iterable[Any], only_name: str, selector: Selector | None) -> Iterator[Any]:
     """Filters watch replies by name and selector. A resource that stops matching is reported as deleted."""
     selected_names: set[str] = set()
     for reply in replies:
@@ -234,15 +200,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
                 output.name(reply.deleted)
             elif reply_kind == "deleted":
                 name = short_name(reply.deleted)
-                rows.append(
-                    [
-                        "removed",
-                        *(
-                            name if index == key_indexes[-1] else ""
-                            for index in range(len(columns))
-                        ),
-                    ]
-                )
+                rows.append(["removed", *(name if index == key_indexes[-1] else "" for index in range(len(columns)))])
             if reply.bookmark or event != "existing" or len(rows) >= MAX_BATCH_ROWS:
                 write_rows(rows)
                 rows.clear()
@@ -281,9 +239,7 @@ def _find_watch_request(list_request: Any) -> Any:
 
 
 def _has_labels(list_request: Any) -> bool:
-    reply = list_request.file.message_types_by_name[
-        list_request.name.replace("Request", "Response")
-    ]
+    reply = list_request.file.message_types_by_name[list_request.name.replace("Request", "Response")]
     spec = _items_field(reply).message_type.fields_by_name.get("spec")
     return spec is not None and "labels" in spec.message_type.fields_by_name
 

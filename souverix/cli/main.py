@@ -12,9 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 if "GRPC_VERBOSITY" not in os.environ:
-    os.environ["GRPC_VERBOSITY"] = (
-        "NONE"  # gRPC reads this at import time. The CLI reports errors itself.
-    )
+    os.environ["GRPC_VERBOSITY"] = "NONE"  # gRPC reads this at import time. The CLI reports errors itself.
 
 import click
 
@@ -31,10 +29,7 @@ def run(arguments: Sequence[str]) -> int:
     color = "--no-color" not in arguments
     try:
         exit_code = program.main(
-            args=list(arguments),
-            prog_name=PROGRAM,
-            complete_var=COMPLETION_VARIABLE,
-            standalone_mode=False,
+            args=list(arguments), prog_name=PROGRAM, complete_var=COMPLETION_VARIABLE, standalone_mode=False
         )
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.ctx.get_help() if error.ctx else "", err=True)

@@ -60,9 +60,7 @@ etag_option = option(
     "Write only if the resource still has this etag (see `get … -o yaml`). Otherwise, fail with exit code 4.",
 )
 reason_option = option("--reason TEXT", "Reason to record in the audit log.")
-required_reason_option = option(
-    "--reason TEXT", "Reason to record in the audit log.", required=True
-)
+required_reason_option = option("--reason TEXT", "Reason to record in the audit log.", required=True)
 #: The key in click's `meta` under which `metadata_reason_option` stores its value.
 REASON = "souverixctl.reason"
 #: --reason for audited requests that have no reason field. Added automatically to commands with --dry-run.
@@ -76,21 +74,13 @@ metadata_reason_option = option(
 change_options = combined(etag_option, write_options)
 #: Options that set a resource's tags and labels.
 set_tags_option = option(
-    "--tag TAG",
-    "Tag to set, for use in filters. Repeatable. Replaces all existing tags.",
-    "tags",
-    multiple=True,
+    "--tag TAG", "Tag to set, for use in filters. Repeatable. Replaces all existing tags.", "tags", multiple=True
 )
 set_labels_option = option(
-    "--label KEY=VALUE",
-    "Label to set. Repeatable. Replaces all existing labels.",
-    "labels",
-    multiple=True,
+    "--label KEY=VALUE", "Label to set. Repeatable. Replaces all existing labels.", "labels", multiple=True
 )
 #: Filters a list by tag.
-tag_filter_option = option(
-    "--tag TAG", "Filter by tag. Repeatable; all tags must match.", "tags", multiple=True
-)
+tag_filter_option = option("--tag TAG", "Filter by tag. Repeatable; all tags must match.", "tags", multiple=True)
 
 
 _CONDITIONS = "souverixctl.conditions"
@@ -115,9 +105,7 @@ def as_condition(format_condition: Callable[[Any], str]) -> dict[str, Any]:
     return {"is_eager": True, "expose_value": False, "callback": store}
 
 
-def _append_conditions(
-    context: click.Context, option: click.Parameter, text: str | None
-) -> str | None:
+def _append_conditions(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
     """Appends the conditions from other options, such as --tag, to the --filter expression.
 
     No parentheses are needed, because AND has the lowest precedence in the filter syntax.
@@ -137,13 +125,10 @@ def node_filter_options(field: str) -> Decorator:
 
 filter_option = node_filter_options("filter")
 #: For reads. Commands that change nodes use `target_options`, which exclude subdomains by default.
-subtree_option = option(
-    "--subtree/--no-subtree", "Include subdomains.", "include_subtree", default=True
-)
+subtree_option = option("--subtree/--no-subtree", "Include subdomains.", "include_subtree", default=True)
 scope_options = combined(
     option(
-        "--domain DOMAIN",
-        "Restrict to this domain and its subdomains. Default: all domains known to the controller.",
+        "--domain DOMAIN", "Restrict to this domain and its subdomains. Default: all domains known to the controller."
     ),
     subtree_option,
 )
@@ -157,12 +142,7 @@ target_options = combined(
 out_option = option("--out FILE", "Output file, or - for stdout.", "path", default="-")
 replace_option = option("--replace", "Overwrite the file if it exists.")
 #: Passed to `Client.fetch_all`.
-limit_option = option(
-    "--limit N",
-    "Maximum number of entries, or 0 for all.",
-    type=click.IntRange(min=0),
-    default=1000,
-)
+limit_option = option("--limit N", "Maximum number of entries, or 0 for all.", type=click.IntRange(min=0), default=1000)
 #: Passed to `encryption.build_domain_encryptor`.
 key_holder_option = option(
     "--key-holder DOMAIN",
@@ -214,17 +194,13 @@ def reject_as_of(option_values: Mapping[str, Any]) -> None:
 
 def wait_timeout_option(default: str) -> Decorator:
     """Returns the --wait-timeout option. `default` is a duration such as "5m"."""
-    help = (
-        "How long to wait before failing with exit code 7. A timeout does not cancel the operation."
-    )
+    help = "How long to wait before failing with exit code 7. A timeout does not cancel the operation."
     return option("--wait-timeout DURATION", help, type=parse_duration, default=default)
 
 
 def is_given(parameter: str) -> bool:
     """Returns whether a parameter of the running command was set on the command line."""
-    return (
-        click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
-    )
+    return click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
 
 
 def reject_other_options(conflicts_with: str, *allowed_options: str) -> None:
@@ -234,11 +210,7 @@ def reject_other_options(conflicts_with: str, *allowed_options: str) -> None:
     """
     context = click.get_current_context()
     for parameter in context.command.params:
-        if (
-            parameter.name in context.params
-            and parameter.name not in allowed_options
-            and is_given(str(parameter.name))
-        ):
+        if parameter.name in context.params and parameter.name not in allowed_options and is_given(str(parameter.name)):
             raise BadInput(
                 f"{conflicts_with} and {parameter.opts[-1]} cannot be combined",
                 "remove one of the conflicting arguments",
@@ -267,16 +239,9 @@ def parse_resource_ids(pattern: str, text: str, list_command: str = "") -> list[
     is_full_name = segments[::2] == pattern_segments[: len(segments)][::2]
     # A domain can be named "nodes", in which case its policies must be specified by their full names.
     other_kind = (
-        _NOUNS_BY_COLLECTION.get(segments[0])
-        if len(segments) == 2 and (is_short_name or not is_full_name)
-        else None
+        _NOUNS_BY_COLLECTION.get(segments[0]) if len(segments) == 2 and (is_short_name or not is_full_name) else None
     )
-    if (
-        other_kind
-        or len(ids) != pattern_segments.count("*")
-        or not all(ids)
-        or not (is_short_name or is_full_name)
-    ):
+    if other_kind or len(ids) != pattern_segments.count("*") or not all(ids) or not (is_short_name or is_full_name):
         collection = pattern_segments[-2]
         raise BadInput(
             f"{text!r} is {f'the name of {other_kind}' if other_kind else f'not a valid name for {collection}'}",
@@ -297,9 +262,7 @@ def short_name(name: str) -> str:
     return "/".join(name.split("/")[1::2])
 
 
-def name_argument(
-    pattern: str, metavar: str, list_command: str = "", *, required: bool = True
-) -> Decorator:
+def name_argument(pattern: str, metavar: str, list_command: str = "", *, required: bool = True) -> Decorator:
     """Returns the `name` argument, which commands receive as a full resource name.
 
     Args:

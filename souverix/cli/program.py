@@ -30,60 +30,36 @@ SECTIONS = {
         "wait": ("verbs:wait", "Wait until a resource meets a condition."),
     },
     "Declarative configuration": {
-        "export": (
-            "commands.fleet_files:export",
-            "Export resources to files for use with `apply`.",
-        ),
+        "export": ("commands.fleet_files:export", "Export resources to files for use with `apply`."),
         "diff": ("commands.fleet_files:diff", "Show what `apply` would change, field by field."),
         "apply": ("commands.fleet_files:apply", "Make the fleet match the files in a directory."),
     },
     "Operations": {
-        "rollout": (
-            "commands.fleet.rollouts:group",
-            "Monitor, approve, pause and undo rollouts.",
-        ),
+        "rollout": ("commands.fleet.rollouts:group", "Monitor, approve, pause and undo rollouts."),
         "command": ("commands.fleet.commands:group", "Send commands to nodes."),
         "logs": ("commands.tunnels.verbs:logs", "Print a node's logs."),
-        "port-forward": (
-            "commands.tunnels.verbs:port_forward",
-            "Forward a local port to a port on a node.",
-        ),
+        "port-forward": ("commands.tunnels.verbs:port_forward", "Forward a local port to a port on a node."),
         "federation": (
             "commands.federation.signing_keys:group",
             "Inspect the federation and manage its authority and signing keys.",
         ),
-        "bundle": (
-            "commands.federation.bundle_inspection:group",
-            "Sync air-gapped controllers using bundle files.",
-        ),
-        "backup": (
-            "commands.federation.backup:group",
-            "Create and verify controller backups.",
-        ),
+        "bundle": ("commands.federation.bundle_inspection:group", "Sync air-gapped controllers using bundle files."),
+        "backup": ("commands.federation.backup:group", "Create and verify controller backups."),
     },
     "Security": {
-        "auth": (
-            "commands.trust.access:group",
-            "Sign in, and inspect your identity and permissions.",
-        ),
+        "auth": ("commands.trust.access:group", "Sign in, and inspect your identity and permissions."),
         "pki": ("commands.trust.pki:group", "Issue and revoke certificates, and approve machines."),
         "audit": ("commands.federation.audit:group", "Export and verify the audit log."),
     },
     "Settings and troubleshooting": {
-        "config": (
-            "commands.config:group",
-            "Manage contexts (controller addresses and credentials).",
-        ),
+        "config": ("commands.config:group", "Manage contexts (controller addresses and credentials)."),
         "console": (".console.verbs:console", "Start a local web console."),
         "doctor": ("commands.diagnosis:doctor", "Diagnose problems connecting to a controller."),
         "support-bundle": (
             "commands.diagnosis:support_bundle",
             "Collect diagnostics into an archive, with secrets redacted.",
         ),
-        "completion": (
-            "commands.shell_completion:completion",
-            "Print a shell completion script.",
-        ),
+        "completion": ("commands.shell_completion:completion", "Print a shell completion script."),
     },
 }
 

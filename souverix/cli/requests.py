@@ -74,9 +74,7 @@ def apply_options(message: Any, option_values: Mapping[str, Any]) -> list[str]:
         container = message
         for parent in parents:
             container = getattr(container, parent, None)
-        field = (
-            container.DESCRIPTOR.fields_by_name.get(field_name) if container is not None else None
-        )
+        field = container.DESCRIPTOR.fields_by_name.get(field_name) if container is not None else None
         if field is None or value is None or value == ():
             continue
         if field.enum_type is not None:
@@ -110,9 +108,7 @@ def unset_option(spec: Any, spec_options: Sequence[Decorator]) -> Decorator:
     """Returns the --unset option, which takes option names and passes their field paths to the command."""
     parameters = combined(*spec_options)(click.Command(None)).params
     paths = {
-        parameter.opts[-1][2:]: field[0]
-        for parameter in parameters
-        if (field := find_option_field(spec, parameter))
+        parameter.opts[-1][2:]: field[0] for parameter in parameters if (field := find_option_field(spec, parameter))
     }
     if hasattr(spec, "strategy"):
         paths["strategy"] = "strategy"

@@ -18,25 +18,11 @@ from rich.text import Text
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.component_options import ComponentEdits, fetch_reported_components
-from souverix.cli.confirmation import (
-    MAX_NODES_WITHOUT_PROMPT,
-    Subtree,
-    any_of,
-    confirm,
-    dry_run,
-    yes_option,
-)
+from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, Subtree, any_of, confirm, dry_run, yes_option
 from souverix.cli.documents import Encrypt, read_resource, reject_secret
 from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
-from souverix.cli.requests import (
-    apply_options,
-    retry_on_etag_mismatch,
-    send,
-    unset,
-    unset_option,
-    with_fingerprint,
-)
+from souverix.cli.requests import apply_options, retry_on_etag_mismatch, send, unset, unset_option, with_fingerprint
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import ApiError, BadInput
@@ -133,9 +119,7 @@ class Resource:
     def field(self) -> str:
         """The name of the field that wraps the resource in requests, replies and files, such as "binding"."""
         messages = self.message.DESCRIPTOR.file.message_types_by_name
-        wrapper = (
-            self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
-        )
+        wrapper = self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
         return self._find_resource_field(GetMessageClass(wrapper)())
 
     @property
@@ -156,9 +140,7 @@ class Resource:
     def build_create_request(self, resource: Any) -> Any:
         """Builds the Create request for a resource, whose full name must be set."""
         request = self.request("Create")
-        *parent_ids, resource_id = options.parse_resource_ids(
-            self.names, resource.name, self.list_command
-        )
+        *parent_ids, resource_id = options.parse_resource_ids(self.names, resource.name, self.list_command)
         setattr(request, f"{self.field}_id", resource_id)
         if domain := "".join(parent_ids) or getattr(resource, "domain", ""):
             request.domain = domain
@@ -176,9 +158,7 @@ class Resource:
         reply = session.connection.call(self.get_request(name, **fields))
         return reply, self.extract_resource(reply)
 
-    def update(
-        self, session: Session, changed: Any, paths: Iterable[str], option_values: Mapping[str, Any]
-    ) -> Any:
+    def update(self, session: Session, changed: Any, paths: Iterable[str], option_values: Mapping[str, Any]) -> Any:
         """Updates a resource and returns the reply. Raises `ApiError` and any error from `confirm`.
 
         Args:
@@ -193,17 +173,13 @@ class Resource:
         def fetch_before_and_after() -> tuple[Any, Any]:
             _, old_resource = self.fetch(session, changed.name)
             new_resource = self.message(name=old_resource.name, spec=old_resource.spec)
-            mask.MergeMessage(
-                changed, new_resource, replace_message_field=True, replace_repeated_field=True
-            )
+            mask.MergeMessage(changed, new_resource, replace_message_field=True, replace_repeated_field=True)
             return old_resource, new_resource
 
         impact = self.node_impact
         # The bare path "spec" replaces all spec fields.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
-            self.confirm_write(
-                session, request, changed.name, fetch_before_and_after, option_values
-            )
+            self.confirm_write(session, request, changed.name, fetch_before_and_after, option_values)
         return send(session, request, option_values)
 
     def affected_nodes(self, before: Any, after: Any) -> Subtree | None:
@@ -219,11 +195,7 @@ class Resource:
             getattr(before.spec, name) == getattr(after.spec, name) for name in impact.fields
         ):
             return None
-        filters = (
-            impact.node_filter(resource.spec)
-            for resource in (before, after)
-            if resource is not None
-        )
+        filters = (impact.node_filter(resource.spec) for resource in (before, after) if resource is not None)
         return Subtree(_resource_domain((after or before).name), any_of(filters))
 
     def confirmation_options(self, method: str) -> list[Decorator]:
@@ -270,12 +242,7 @@ class Resource:
         confirm(session, count, option_values)
 
     def present_write(
-        self,
-        session: Session,
-        reply: Any,
-        name: str,
-        outcome: str,
-        option_values: Mapping[str, Any],
+        self, session: Session, reply: Any, name: str, outcome: str, option_values: Mapping[str, Any]
     ) -> None:
         """Prints the result of a write to the resource `name`. `outcome` is a past-tense verb, such as "created"."""
         present_write(session, reply, f"{self.noun} {options.short_name(name)} {outcome}")
@@ -298,9 +265,7 @@ class Resource:
             request = self.request("List", **self.listing_fields)
             if name and self.listing_fields:
                 name = self.fetch(session, name)[1].name  # It can resolve to an inherited resource.
-            reply = listing.send_list(
-                session, request, option_values, self.columns, empty_note, name
-            )
+            reply = listing.send_list(session, request, option_values, self.columns, empty_note, name)
             inherited_from = getattr(reply, "inherited_from", ())
             if inherited_from and session.output.is_table:
                 session.output.note(
@@ -348,9 +313,7 @@ class Resource:
             resource = self.build_from_options(session, option_values)
             request = self.build_create_request(resource)
             if self.confirmation_options("Create"):
-                self.confirm_write(
-                    session, request, resource.name, lambda: (None, resource), option_values
-                )
+                self.confirm_write(session, request, resource.name, lambda: (None, resource), option_values)
             reply = send(session, request, option_values)
             self.present_write(session, reply, resource.name, "created", option_values)
 
@@ -376,13 +339,9 @@ class Resource:
         """
         name, file = option_values.pop("name"), option_values.pop("file")
         encrypt = _select_encryptor(session, name, option_values)
-        from_file = (
-            read_resource(file, self.field, self.message, encrypt) if file else self.message()
-        )
+        from_file = read_resource(file, self.field, self.message, encrypt) if file else self.message()
         if not name:
-            name = options.full_name(
-                self.names, f"{from_file.domain}/{from_file.id}", self.list_command
-            )
+            name = options.full_name(self.names, f"{from_file.domain}/{from_file.id}", self.list_command)
             encrypt = _select_encryptor(session, name, option_values)
         resource = self.message(name=name, spec=from_file.spec)
         apply_options(resource.spec, option_values)
@@ -407,9 +366,7 @@ class Resource:
     def add_set(self, example: str, extra_help: str = "") -> None:
         """Registers the `set KIND NAME` command. `extra_help` is appended to its help text."""
 
-        def run(
-            session: Session, name: str, file: str | None, etag: str | None, **option_values: Any
-        ) -> None:
+        def run(session: Session, name: str, file: str | None, etag: str | None, **option_values: Any) -> None:
             updated_resource = self.message(name=name)
             replaced_fields: list[str] = []
             encrypt = _select_encryptor(session, name, option_values)
@@ -440,14 +397,9 @@ class Resource:
                     self._edit_components(session, updated_resource, edits)
                     set_paths.append("components")
                 if not set_paths and not file:
-                    raise BadInput(
-                        "no changes specified", "specify a field to change, or a file with -f"
-                    )
+                    raise BadInput("no changes specified", "specify a field to change, or a file with -f")
                 return self.update(
-                    session,
-                    updated_resource,
-                    replaced_fields or [f"spec.{path}" for path in set_paths],
-                    option_values,
+                    session, updated_resource, replaced_fields or [f"spec.{path}" for path in set_paths], option_values
                 )
 
             reply = write() if etag else retry_on_etag_mismatch(write)
@@ -470,9 +422,7 @@ class Resource:
             options.change_options,
         )
 
-    def add_delete(
-        self, extra_help: str, method: str = "Delete", extra_options: Sequence[Decorator] = ()
-    ) -> None:
+    def add_delete(self, extra_help: str, method: str = "Delete", extra_options: Sequence[Decorator] = ()) -> None:
         """Adds `delete KIND NAME`. `extra_help` is added to its help, and `extra_options` to its options."""
         self.add_action(verbs.delete, method, extra_help, extra_options=extra_options)
 
@@ -497,17 +447,9 @@ class Resource:
         def run(session: Session, name: str, **option_values: Any) -> None:
             request = self.request(method, name=name)
             if self.confirmation_options(method):
-                self.confirm_write(
-                    session,
-                    request,
-                    name,
-                    lambda: (self.fetch(session, name)[1], None),
-                    option_values,
-                )
+                self.confirm_write(session, request, name, lambda: (self.fetch(session, name)[1], None), option_values)
             reply = send(session, request, option_values)
-            self.present_write(
-                session, reply, name, f"{method.lower().removesuffix('e')}ed", option_values
-            )
+            self.present_write(session, reply, name, f"{method.lower().removesuffix('e')}ed", option_values)
 
         has_reason = "reason" in self.request_type(method).fields_by_name
         self.add_command(
@@ -524,13 +466,7 @@ class Resource:
         )
 
     def add_command(
-        self,
-        group: Verbs,
-        run: Callable[..., None],
-        help: str,
-        example: str,
-        *parameters: Decorator,
-        name: str = "",
+        self, group: Verbs, run: Callable[..., None], help: str, example: str, *parameters: Decorator, name: str = ""
     ) -> None:
         """Adds a command to a group. `name` defaults to the name of the resource kind."""
         name = name or self._cli_names[-1 if group is verbs.get and self.columns else 0]
@@ -557,11 +493,7 @@ class Resource:
     def _find_resource_field(self, message: Message) -> str:
         """Returns the name of the field that holds resources of this kind."""
         fields = message.DESCRIPTOR.fields
-        return next(
-            candidate.name
-            for candidate in fields
-            if candidate.message_type == self.message.DESCRIPTOR
-        )
+        return next(candidate.name for candidate in fields if candidate.message_type == self.message.DESCRIPTOR)
 
 
 def _resource_domain(name: str) -> str:
@@ -576,8 +508,6 @@ def _select_encryptor(session: Session, name: str, option_values: Mapping[str, A
     """
     if not name or "key_holder" not in option_values:
         return reject_secret
-    from souverix.cli.encryption import (
-        build_domain_encryptor,  # Imported lazily: most commands need no cryptography.
-    )
+    from souverix.cli.encryption import build_domain_encryptor  # Imported lazily: most commands need no cryptography.
 
     return build_domain_encryptor(session, name.split("/")[1], option_values["key_holder"])

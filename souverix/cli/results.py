@@ -109,19 +109,14 @@ def build_field_columns(*fields: str) -> Columns:
 
 def format_row(columns: Columns, message: Message) -> list[Cell]:
     """Formats a message as a table row."""
-    return [
-        cell(message, source) if isinstance(source, str) else source(message)
-        for source in columns.values()
-    ]
+    return [cell(message, source) if isinstance(source, str) else source(message) for source in columns.values()]
 
 
 def format_rows(columns: Columns, messages: Sequence[Any]) -> list[tuple[Cell, ...]]:
     """Formats messages of one type as table rows. Cells are shared between rows and must not be modified."""
     if not messages:
         return []
-    return list(
-        zip(*(_format_column(source, messages) for source in columns.values()), strict=True)
-    )
+    return list(zip(*(_format_column(source, messages) for source in columns.values()), strict=True))
 
 
 def _format_column(source: str | Callable[[Any], Cell], messages: Sequence[Any]) -> Iterable[Cell]:
@@ -171,26 +166,18 @@ def cell(message: Any, path: str) -> Cell:
         return f"{value:g}"
     if field.is_repeated:
         return describe.format_scalars(field, value) or ""
-    return (
-        enum_cell(message, name) if field.enum_type else describe.format_scalar(field, value) or ""
-    )
+    return enum_cell(message, name) if field.enum_type else describe.format_scalar(field, value) or ""
 
 
-def show_table(
-    session: Session, columns: Columns, items: Iterable[Any], empty_note: str = ""
-) -> None:
+def show_table(session: Session, columns: Columns, items: Iterable[Any], empty_note: str = "") -> None:
     """Prints a table with one row per item, or `empty_note` if there are no items."""
     items = list(items)
     if session.output.prints_names and items and all(getattr(item, "name", "") for item in items):
         for item in items:
             session.output.name(item.name)
     else:
-        visible_columns = {
-            name: source for name, source in columns.items() if session.output.shows_column(name)
-        }
-        session.output.table(
-            tuple(visible_columns), format_rows(visible_columns, items), empty_note
-        )
+        visible_columns = {name: source for name, source in columns.items() if session.output.shows_column(name)}
+        session.output.table(tuple(visible_columns), format_rows(visible_columns, items), empty_note)
 
 
 def labels(resource: Any) -> str:
@@ -213,9 +200,7 @@ def present_rows(
     present(session, reply, lambda: show_table(session, columns, items, empty_note))
 
 
-def present_details(
-    session: Session, reply: Message, subject: Message, headline: Text | None = None
-) -> None:
+def present_details(session: Session, reply: Message, subject: Message, headline: Text | None = None) -> None:
     """Prints the reply as JSON or YAML, or an optional headline and all fields of `subject`."""
 
     def show() -> None:
@@ -245,11 +230,7 @@ def present_write(session: Session, reply: Message, summary: str, etag: str | No
         if not receipt.domain and not receipt.repeated_request:
             session.output.line("the request is valid; nothing was written (--dry-run)")
             return
-        parts = [
-            summary,
-            *(f"etag {value}" for value in etags if value),
-            f"by {receipt.controller}",
-        ]
+        parts = [summary, *(f"etag {value}" for value in etags if value), f"by {receipt.controller}"]
         if receipt.durable_at:
             parts.append(f"durable at {', '.join(receipt.durable_at)}")
         session.output.line(*parts)
@@ -285,6 +266,4 @@ def print_data_age(session: Session, reply: Any) -> None:
     if reply.HasField("as_of_time"):
         session.output.note(f"as of {age(reply, 'as_of_time')} ago")
     else:
-        session.output.note(
-            "the age of this data is unknown because at least one domain has never synced"
-        )
+        session.output.note("the age of this data is unknown because at least one domain has never synced")

@@ -59,13 +59,10 @@ def parse_selector(text: str) -> Selector:
         if match is None:
             raise BadInput(
                 f"invalid label selector {text!r}: syntax error at {text[position:]!r}",
-                "use KEY=VALUE, KEY!=VALUE, 'KEY in (A,B)', 'KEY notin (A,B)', KEY or '!KEY', "
-                "separated by commas",
+                "use KEY=VALUE, KEY!=VALUE, 'KEY in (A,B)', 'KEY notin (A,B)', KEY or '!KEY', separated by commas",
             )
         value_list = match["value"] if match["sign"] else match["values"]
-        values = (
-            () if value_list is None else tuple(value.strip() for value in value_list.split(","))
-        )
+        values = () if value_list is None else tuple(value.strip() for value in value_list.split(","))
         negated = bool(match["absent"]) or match["sign"] == "!=" or match["set"] == "notin"
         requirements.append(Requirement(match["absent"] or match["key"], values, negated))
         position = match.end()

@@ -45,9 +45,7 @@ class Session:
         self._span = NO_SPAN
         #: The maximum number of nodes that the command affects, or None if unknown. Set by `confirm`.
         self.changed_node_count: int | None = 0
-        self.output = Output(
-            Format(settings.get("output", Format.TABLE)), color=not settings.get("no_color", False)
-        )
+        self.output = Output(Format(settings.get("output", Format.TABLE)), color=not settings.get("no_color", False))
 
     @cached_property
     def connection(self) -> Connection:
@@ -121,9 +119,7 @@ class Verb(StrictCommand):
     """A command that also accepts the global options. Its callback receives the session and the option values."""
 
     def __init__(self, *args: Any, **attributes: Any) -> None:
-        attributes.setdefault(
-            "epilog", "See `souverixctl --help` for global options, duration syntax and exit codes."
-        )
+        attributes.setdefault("epilog", "See `souverixctl --help` for global options, duration syntax and exit codes.")
         super().__init__(*args, **attributes)
         flags = {flag for parameter in self.params for flag in parameter.opts}
         if "--dry-run" in flags and "--reason" not in flags:  # Every write accepts --reason.
@@ -150,9 +146,7 @@ class Verb(StrictCommand):
             self.run(session, ctx, "command-line")
             session.check_durability()
 
-    def run(
-        self, session: Session, ctx: click.Context, client: Literal["command-line", "console"]
-    ) -> None:
+    def run(self, session: Session, ctx: click.Context, client: Literal["command-line", "console"]) -> None:
         """Invokes the command's callback. `client` is recorded in the audit log. Raises `ClientError`."""
         callback: Any = self.callback
         try:

@@ -120,9 +120,7 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     for verb, kind in ((first_word, second_word), (second_word or "get", first_word)):
         if (equivalent := _SYNONYMS.get(verb, verb)) in _list_kind_verbs(context, kind):
             kind = KINDS[kind][-1] if equivalent == "get" and not words[2:] else kind
-            return _format_suggestion(
-                equivalent, kind, *trailing_arguments, *(["-w"] if verb == "watch" else [])
-            )
+            return _format_suggestion(equivalent, kind, *trailing_arguments, *(["-w"] if verb == "watch" else []))
         singular = KINDS.get(kind, [kind])[0]
         if action := ACTIONS.get((verb, singular)):
             return _format_suggestion(*action.split(), *trailing_arguments)

@@ -80,18 +80,14 @@ set_ = ResourceVerb(
     help="Update fields of a resource.\n\n\b\nsouverixctl set desired-state a1-gw-1 --version "
     "sip=2.1.0\nsouverixctl set policy global/base --config sip:log.level=info",
 )
-edit = ResourceVerb(
-    "edit",
-    help="Edit a resource in your editor.\n\n\b\nsouverixctl edit policy global/base",
-)
+edit = ResourceVerb("edit", help="Edit a resource in your editor.\n\n\b\nsouverixctl edit policy global/base")
 delete = ResourceVerb(
     "delete",
     help="Delete a resource.\n\nNode and domain IDs cannot be reused.\n\n\b\nsouverixctl delete node "
     'a1-gw-1 --reason "scrapped"',
 )
 label = ResourceVerb(
-    "label",
-    help="Add, change or remove labels.\n\n\b\nsouverixctl label node a1-gw-1 site=harbour rack-",
+    "label", help="Add, change or remove labels.\n\n\b\nsouverixctl label node a1-gw-1 site=harbour rack-"
 )
 wait = ResourceVerb(
     "wait",

@@ -25,11 +25,7 @@ POLL_INTERVAL_S = 0.5
 #: The condition that a resource does not exist.
 DELETE = "delete"
 #: Status codes that leave the resource's state unknown, so the wait continues.
-_TRANSIENT_CODES = (
-    StatusCode.UNAVAILABLE,
-    StatusCode.DEADLINE_EXCEEDED,
-    StatusCode.RESOURCE_EXHAUSTED,
-)
+_TRANSIENT_CODES = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.RESOURCE_EXHAUSTED)
 
 #: A function that takes the client, the full resource name and the conditions. It returns the reason to keep waiting,
 #: or an empty string if all conditions are met. Raises `ApiError`.
@@ -51,9 +47,7 @@ def check_fields(
     """
     comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
     resource = kind.extract_resource(client.call(kind.get_request(name)))
-    mismatch = ", ".join(
-        filter(None, (comparison.describe_mismatch(resource) for comparison in comparisons))
-    )
+    mismatch = ", ".join(filter(None, (comparison.describe_mismatch(resource) for comparison in comparisons)))
     if mismatch and on_mismatch:
         on_mismatch(resource)
     return mismatch
@@ -81,10 +75,7 @@ def add_wait(
 
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
         if DELETE in conditions and len(conditions) > 1:
-            raise BadInput(
-                "--for delete cannot be combined with another condition",
-                "remove the other conditions",
-            )
+            raise BadInput("--for delete cannot be combined with another condition", "remove the other conditions")
         command_line = get_global_settings(click.get_current_context()).maps[0]
         if "timeout" in command_line and not options.is_given("wait_timeout"):
             timeout_text = format_duration(duration_seconds(wait_timeout))
@@ -102,11 +93,7 @@ def add_wait(
             duration_seconds(wait_timeout),
         )
         if session.output.is_table:
-            result = (
-                "does not exist at this controller"
-                if DELETE in conditions
-                else f"meets {', '.join(conditions)}"
-            )
+            result = "does not exist at this controller" if DELETE in conditions else f"meets {', '.join(conditions)}"
             session.output.line(f"{subject} {result}")
         else:
             session.output.document({"name": name, "conditions": list(conditions)})
@@ -174,10 +161,7 @@ class _Comparison:
 
     def __init__(self, descriptor: Any, text: str) -> None:
         left_operand, equals, self._value = (part.strip() for part in text.partition("="))
-        self._is_negated, self._path = (
-            left_operand.endswith("!"),
-            left_operand.removesuffix("!").strip(),
-        )
+        self._is_negated, self._path = (left_operand.endswith("!"), left_operand.removesuffix("!").strip())
         if not equals:
             raise BadInput(f"invalid condition {text!r}", "use FIELD=VALUE, FIELD!=VALUE or delete")
         self._fields: list[Any] = []
@@ -185,9 +169,7 @@ class _Comparison:
         remaining_path = self._path
         while descriptor is not None:
             name, _, remaining_path = remaining_path.partition(".")
-            field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(
-                name
-            )
+            field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
             if field is None:
                 raise BadInput(
                     f"{self._path} is not a scalar field",
@@ -199,10 +181,7 @@ class _Comparison:
                 self._map_key = remaining_path
                 return
             if field.is_repeated or (descriptor is None and remaining_path):
-                raise BadInput(
-                    f"{self._path} is not a scalar field",
-                    "use a string, number, boolean or enum field",
-                )
+                raise BadInput(f"{self._path} is not a scalar field", "use a string, number, boolean or enum field")
         if field.enum_type is not None or field.type == field.TYPE_BOOL:
             self._value = self._normalize_choice(field.enum_type)
 
@@ -210,9 +189,7 @@ class _Comparison:
         """Validates the expected value and returns its canonical spelling. `enum` is None for a boolean field."""
         choices = {"true": "true", "false": "false"}
         if enum is not None:
-            names = {
-                value.name: enum_name(enum, value.number) for value in enum.values if value.number
-            }
+            names = {value.name: enum_name(enum, value.number) for value in enum.values if value.number}
             choices = {
                 options.to_kebab_case(spelling): short_name
                 for full_name, short_name in names.items()
@@ -220,9 +197,7 @@ class _Comparison:
             }
         if options.to_kebab_case(self._value) not in choices:
             valid_values = ", ".join(dict.fromkeys(choices.values()))
-            raise BadInput(
-                f"invalid value {self._value!r} for {self._path}", f"use one of {valid_values}"
-            )
+            raise BadInput(f"invalid value {self._value!r} for {self._path}", f"use one of {valid_values}")
         return choices[options.to_kebab_case(self._value)]
 
     def describe_mismatch(self, resource: Any) -> str:

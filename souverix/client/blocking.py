@@ -20,9 +20,7 @@ T = TypeVar("T")
 class Client:
     """The synchronous equivalent of `AsyncClient`."""
 
-    def __init__(
-        self, context: Context | None = None, note: Callable[[str], None] | None = None
-    ) -> None:
+    def __init__(self, context: Context | None = None, note: Callable[[str], None] | None = None) -> None:
         self._calls = BlockingCalls(context, note)
         #: The server addresses and credentials.
         self.context = self._calls.context
@@ -47,18 +45,13 @@ class Client:
         return run_blocking(self._calls.call(request))
 
     def stream(
-        self,
-        request: Streaming[T] | Callable[[], Iterator[Streaming[T]]],
-        limit_s: float | None = None,
+        self, request: Streaming[T] | Callable[[], Iterator[Streaming[T]]], limit_s: float | None = None
     ) -> Iterator[T]:
         """See `AsyncClient.stream`."""
         return _iterate_blocking(self._calls.stream(request, limit_s))
 
     def watch(
-        self,
-        request: Streaming[T],
-        limit_s: float | None = None,
-        opened: Callable[[], object] = lambda: None,
+        self, request: Streaming[T], limit_s: float | None = None, opened: Callable[[], object] = lambda: None
     ) -> Iterator[T]:
         """See `AsyncClient.watch`."""
         return _iterate_blocking(self._calls.watch(request, limit_s, opened))

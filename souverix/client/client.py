@@ -108,9 +108,7 @@ class AsyncClient:
     _is_blocking = False
     _sleep: Callable[[float], Any] = staticmethod(asyncio.sleep)
 
-    def __init__(
-        self, context: Context | None = None, note: Callable[[str], None] | None = None
-    ) -> None:
+    def __init__(self, context: Context | None = None, note: Callable[[str], None] | None = None) -> None:
         #: The server addresses and credentials.
         self.context = Context.load() if context is None else context
         self._connections = Connections(self.context, self._is_blocking)
@@ -150,9 +148,7 @@ class AsyncClient:
         automatically, so that a retried write is applied at most once. For a client-streaming RPC, pass a function that
         returns the requests. The function is called for each attempt, and no timeout applies.
         """
-        replies: list[T] = [
-            reply async for reply in self._call_with_retries(request, None, is_unary=True)
-        ]
+        replies: list[T] = [reply async for reply in self._call_with_retries(request, None, is_unary=True)]
         return replies[0]
 
     def stream(
@@ -167,10 +163,7 @@ class AsyncClient:
         return self._call_with_retries(request, limit_s)
 
     async def watch(
-        self,
-        request: Streaming[T],
-        limit_s: float | None = None,
-        opened: Callable[[], object] = lambda: None,
+        self, request: Streaming[T], limit_s: float | None = None, opened: Callable[[], object] = lambda: None
     ) -> AsyncGenerator[T, None]:
         """Yields watch replies for at most `limit_s` seconds, reconnecting as needed. Raises ApiError.
 
@@ -199,12 +192,7 @@ class AsyncClient:
                         if token := _resume_token(reply):
                             watch_request.resume_token = token
                         yield reply
-                raise ApiError(
-                    StatusCode.UNAVAILABLE,
-                    "the stream ended",
-                    type(watch_request).__name__,
-                    self.address,
-                )
+                raise ApiError(StatusCode.UNAVAILABLE, "the stream ended", type(watch_request).__name__, self.address)
             except ApiError as error:
                 if time.monotonic() >= deadline_s:
                     return
@@ -242,9 +230,7 @@ class AsyncClient:
             size = min(size or int(FIRST_PAGE_SIZE_S / max(handshake_s, 0.001)) + 1, MAX_PAGE_SIZE)
             request.page_size = min(size, limit - item_count) if limit else size
 
-        while merged_response is None or (
-            merged_response.next_page_token and (not limit or item_count < limit)
-        ):
+        while merged_response is None or (merged_response.next_page_token and (not limit or item_count < limit)):
             start_s = time.monotonic()
             (page,) = [
                 reply
@@ -253,12 +239,7 @@ class AsyncClient:
                 )
             ]
             elapsed_s = max(time.monotonic() - start_s, 0.001)
-            size = (
-                int(
-                    size * min(max((TARGET_PAGE_DURATION_S + self.handshake_s) / elapsed_s, 0.5), 2)
-                )
-                + 1
-            )
+            size = int(size * min(max((TARGET_PAGE_DURATION_S + self.handshake_s) / elapsed_s, 0.5), 2)) + 1
             if page.next_page_token and page.next_page_token == page_request.page_token:
                 raise ClientError(
                     "failed to fetch the complete list: the controller returned the same page token twice"
@@ -315,13 +296,9 @@ class AsyncClient:
             try:
                 async with self._connections.use(deadline_s - start_s) as connection:
                     if failed_route is not None and failed_route[0] != connection.route:
-                        self._note(
-                            f"{failed_route[0]}: {failed_route[1]}; trying {connection.route}"
-                        )
+                        self._note(f"{failed_route[0]}: {failed_route[1]}; trying {connection.route}")
                     adapt_request(request, connection.handshake_s)
-                    attempt = self._call_once(
-                        connection, first_request, request, metadata, deadline_s, is_unary
-                    )
+                    attempt = self._call_once(connection, first_request, request, metadata, deadline_s, is_unary)
                     async with aclosing(attempt):
                         async for reply in attempt:
                             has_replied = True
@@ -346,17 +323,13 @@ class AsyncClient:
                 timed_out |= is_timeout
             # The retry period starts at the first failure. Time spent in a connection timeout counts towards it.
             is_connect_timeout = unreachable_error is not None and unreachable_error.timed_out
-            first_failure_s = min(
-                first_failure_s, start_s if is_connect_timeout else time.monotonic()
-            )
+            first_failure_s = min(first_failure_s, start_s if is_connect_timeout else time.monotonic())
             if not has_other_route:
                 failed_rounds += 1
                 if not await self._back_off(last_error, failed_rounds, first_failure_s, deadline_s):
                     break
         if unreachable_error is not None and not unreachable_error.timed_out:
-            advice = await self._connections.diagnose_failure(
-                unreachable_error, time.monotonic() - start_s
-            )
+            advice = await self._connections.diagnose_failure(unreachable_error, time.monotonic() - start_s)
             last_error.next_step = advice or last_error.next_step
         # An earlier attempt may have been applied even if the retry was rejected. The controller checks permissions and
         # load before it deduplicates by request ID, and a new leader does not know which writes the previous leader
@@ -391,9 +364,7 @@ class AsyncClient:
         if is_unary and not callable(request):
             # Write replies are small, so the deadline covers the whole RPC, including any wait for replication. Read
             # replies can be arbitrarily large, so the timeout covers only the response headers.
-            limit_s = self.context.timeout_s + estimate_transfer_s(
-                handshake_s, 2 * request.ByteSize()
-            )
+            limit_s = self.context.timeout_s + estimate_transfer_s(handshake_s, 2 * request.ByteSize())
             if not hasattr(request, "request_id"):
                 header_timeout_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
         if getattr(request, "chunk_bytes", None) == 0:
@@ -408,9 +379,7 @@ class AsyncClient:
         call = invoke(payload, timeout=limit_s, metadata=metadata)
         replies, is_first = _iterate(call), True
         try:
-            if header_timeout_s is not None and not await self._wait_for_headers(
-                call, header_timeout_s
-            ):
+            if header_timeout_s is not None and not await self._wait_for_headers(call, header_timeout_s):
                 raise ApiError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", method, address)
             async for reply in replies:
                 if is_first:
@@ -455,9 +424,7 @@ class AsyncClient:
             return False
         return True
 
-    async def _back_off(
-        self, error: ApiError, failed_rounds: int, first_failure_s: float, deadline_s: float
-    ) -> bool:
+    async def _back_off(self, error: ApiError, failed_rounds: int, first_failure_s: float, deadline_s: float) -> bool:
         """Sleeps after all routes have failed. Returns False, without sleeping, if there is no time left to retry."""
         backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(failed_rounds - 1, 8), MAX_BACKOFF_S)
         backoff_s = max(backoff_s, min(error.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
@@ -524,9 +491,7 @@ class BlockingCalls(AsyncClient):
         # The thread has no reference to the client, so it also ends if the client is dropped without being closed.
         self._stop_renewal = weakref.finalize(self, is_closed.set)
         first_delay_s = renewer.renew_if_due(warn)
-        threading.Thread(
-            target=keep_renewing, args=(first_delay_s,), name="souverix-renewal", daemon=True
-        ).start()
+        threading.Thread(target=keep_renewing, args=(first_delay_s,), name="souverix-renewal", daemon=True).start()
 
 
 def create_renewer(context: Context) -> Renewer:
@@ -536,9 +501,7 @@ def create_renewer(context: Context) -> Renewer:
         async with BlockingCalls(issuer_context) as client:
             return await client.call(request)
 
-    return Renewer(
-        context, lambda issuer_context, request: run_blocking(call(issuer_context, request))
-    )
+    return Renewer(context, lambda issuer_context, request: run_blocking(call(issuer_context, request)))
 
 
 class _WatchedItems:
@@ -593,10 +556,7 @@ class AsyncCommand:
                 finished_nodes.discard(update.changed.node)
                 if update.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
                     finished_nodes.add(update.changed.node)
-                if (
-                    len(finished_nodes) >= self.state.target_count
-                    and not update.awaits_late_results
-                ):
+                if len(finished_nodes) >= self.state.target_count and not update.awaits_late_results:
                     get_request = command_pb2.GetCommandRequest(name=self.state.name)
                     self.state = (await self._client.call(get_request)).command
                     return self.state

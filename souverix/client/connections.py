@@ -87,14 +87,10 @@ class Connections:
         #: The duration of the last handshake, or 0 before the first connection.
         self.handshake_s = 0.0
         has_short_timeout = context.timeout_s < DEFAULT_TIMEOUT_S
-        self._timeout_s = (
-            context.timeout_s if has_short_timeout else max(context.timeout_s, CONNECT_TIMEOUT_S)
-        )
+        self._timeout_s = context.timeout_s if has_short_timeout else max(context.timeout_s, CONNECT_TIMEOUT_S)
         self._is_blocking = is_blocking
         self._dialer = Dialer(_CHANNEL_OPTIONS, is_blocking=is_blocking)
-        self._lock: AbstractAsyncContextManager[None] = (
-            _ThreadLock() if is_blocking else asyncio.Lock()
-        )
+        self._lock: AbstractAsyncContextManager[None] = _ThreadLock() if is_blocking else asyncio.Lock()
         self._current: Connection | None = None
         #: The credentials with which `_current` was opened.
         self._current_tls: _Tls | None = None
@@ -115,16 +111,10 @@ class Connections:
         async with self._lock:
             self.reload_credentials()
             tls = self._credentials.tls
-            if (
-                self._current is None
-                or tls is not self._current_tls
-                or not self._current.is_ready()
-            ):
+            if self._current is None or tls is not self._current_tls or not self._current.is_ready():
                 self._current, self._current_tls = None, tls
                 for idle_connection in [
-                    candidate
-                    for candidate, call_count in self._active_calls.items()
-                    if not call_count
+                    candidate for candidate, call_count in self._active_calls.items() if not call_count
                 ]:
                     del self._active_calls[idle_connection]
                     await idle_connection.close()

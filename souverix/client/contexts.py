@@ -22,16 +22,7 @@ CONTEXTS_VARIABLE = "SOUVERIX_CONTEXTS"
 CONTEXTS_FILE = "~/.config/souverix/contexts.toml"
 
 #: String fields that environment variables can set, such as SOUVERIX_TOKEN_FILE. SOUVERIX_TIMEOUT is parsed separately.
-_ENVIRONMENT_FIELDS = (
-    "server",
-    "principal",
-    "tls",
-    "cert",
-    "key",
-    "ca",
-    "token_file",
-    "server_name",
-)
+_ENVIRONMENT_FIELDS = ("server", "principal", "tls", "cert", "key", "ca", "token_file", "server_name")
 
 #: The file in a TLS directory that contains the time of the next renewal check, in seconds since the epoch.
 SCHEDULE_FILE = ".next-renewal"
@@ -153,8 +144,7 @@ class Context:
             raise BadInput("`server_name` requires TLS", "also set `tls` or `ca`")
         if not bool(cert) == bool(key) <= bool(ca):
             raise BadInput(
-                "a client certificate requires `cert`, `key` and `ca`",
-                "set all three options, or use `tls`",
+                "a client certificate requires `cert`, `key` and `ca`", "set all three options, or use `tls`"
             )
         if not ca:
             return None
@@ -164,26 +154,21 @@ class Context:
             if cert:
                 try:
                     ssl_context.load_cert_chain(cert, key, password="")
-                except (
-                    ssl.SSLError
-                ):  # OpenSSL reads the file twice, and a renewal may have replaced it in between.
+                except ssl.SSLError:  # OpenSSL reads the file twice, and a renewal may have replaced it in between.
                     ssl_context.load_cert_chain(cert, key, password="")
             key_pem = _read_secret(key) if key else None
             chain = key_pem if cert == key else Path(cert).read_bytes()
             return TlsMaterial(Path(ca).read_bytes(), key_pem, chain)
         except OSError as error:
             files = ", ".join(dict.fromkeys(file for file in (cert, key, ca) if file))
-            raise BadInput(
-                f"{files}: {error}", "check the certificates with `souverixctl pki inspect DIR`"
-            ) from error
+            raise BadInput(f"{files}: {error}", "check the certificates with `souverixctl pki inspect DIR`") from error
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """Builds the metadata for an RPC, including the current token. Raises BadInput."""
         principal = self.principal or f"user:{_login_name()}"
         if not _PRINCIPAL.fullmatch(principal):
             raise BadInput(
-                f"{principal!r} is not a valid principal",
-                "set `principal` to KIND:NAME, such as user:alice",
+                f"{principal!r} is not a valid principal", "set `principal` to KIND:NAME, such as user:alice"
             )
         token = self.token or (_read_token(self.token_file) if self.token_file else "")
         pairs = (
@@ -215,9 +200,7 @@ class ContextsFile(NamedTuple):
         path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
         try:
             document = tomllib.loads(path.read_text(encoding="utf-8"))
-            contexts = {
-                name: dict(table) for name, table in dict(document.get("contexts", {})).items()
-            }
+            contexts = {name: dict(table) for name, table in dict(document.get("contexts", {})).items()}
         except FileNotFoundError:
             return cls(path, "", {})
         except (OSError, ValueError, TypeError) as error:
@@ -240,9 +223,7 @@ class ContextsFile(NamedTuple):
                 "config set-context`",
             )
         types = {
-            field.name: _TYPES[field.type]
-            for field in fields(Context)
-            if field.name not in ("token", "restore_proof")
+            field.name: _TYPES[field.type] for field in fields(Context) if field.name not in ("token", "restore_proof")
         }
         for entry, value in self.contexts[name].items():
             if not isinstance(value, types.get(entry, ())):
@@ -272,9 +253,7 @@ def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
     """
     values = {"traceparent": os.environ.get("TRACEPARENT", "")}
     if name or _read_env_variable("context"):
-        return (
-            values | ContextsFile.read().get_fields(get_active_context_name(name)) | dict(overrides)
-        )
+        return values | ContextsFile.read().get_fields(get_active_context_name(name)) | dict(overrides)
     values |= _read_environment() | dict(overrides)
     if values.get("server"):
         return values
@@ -282,8 +261,7 @@ def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
     if not file.default:
         raise BadInput(
             f"no server address specified, and {file.describe_missing('default context')}",
-            "set `server` or SOUVERIX_SERVER to an address such as 127.0.0.1:7400, or see "
-            "`souverixctl config --help`",
+            "set `server` or SOUVERIX_SERVER to an address such as 127.0.0.1:7400, or see `souverixctl config --help`",
         )
     return file.get_fields(file.default) | values
 
@@ -295,16 +273,12 @@ def _read_env_variable(field: str) -> str:
 def _read_environment() -> dict[str, Any]:
     """Returns the fields that environment variables set. Raises `BadInput`."""
     values: dict[str, Any] = {
-        field: _read_env_variable(field)
-        for field in _ENVIRONMENT_FIELDS
-        if _read_env_variable(field)
+        field: _read_env_variable(field) for field in _ENVIRONMENT_FIELDS if _read_env_variable(field)
     }
     if timeout := _read_env_variable("timeout"):
         milliseconds = parse_duration_ms(timeout.strip().lower())
         if milliseconds is None:
-            raise BadInput(
-                f"invalid duration {timeout!r} in SOUVERIX_TIMEOUT", "use a value such as 30s"
-            )
+            raise BadInput(f"invalid duration {timeout!r} in SOUVERIX_TIMEOUT", "use a value such as 30s")
         values["timeout_s"] = milliseconds / 1000
     return values
 
@@ -321,13 +295,10 @@ def _read_token(file: str) -> str:
     try:
         token = _read_secret(file).decode(errors="replace").strip()
     except OSError as error:
-        raise BadInput(
-            f"{file}: {error.strerror}", "specify the token file created by your OIDC login"
-        ) from error
+        raise BadInput(f"{file}: {error.strerror}", "specify the token file created by your OIDC login") from error
     if not _TOKEN.fullmatch(token):
         raise BadInput(
-            f"{file} does not contain a valid JWT",
-            "the file must contain only the token: HEADER.CLAIMS.SIGNATURE",
+            f"{file} does not contain a valid JWT", "the file must contain only the token: HEADER.CLAIMS.SIGNATURE"
         )
     return token
 

@@ -42,8 +42,7 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     ),
     grpc.StatusCode.RESOURCE_EXHAUSTED: "retry later",
     grpc.StatusCode.UNAVAILABLE: (
-        "check that a controller is listening on this address; `server` accepts multiple comma-separated "
-        "addresses"
+        "check that a controller is listening on this address; `server` accepts multiple comma-separated addresses"
     ),
     grpc.StatusCode.DEADLINE_EXCEEDED: "retry with a longer `timeout_s`",
     grpc.StatusCode.UNIMPLEMENTED: (
@@ -92,9 +91,7 @@ class WaitedTooLong(ClientError):
 class ApiError(ClientError):
     """An RPC failed with a non-OK gRPC status. `details` is the serialized `google.rpc.Status`."""
 
-    def __init__(
-        self, code: grpc.StatusCode, message: str, method: str, address: str, details: bytes = b""
-    ) -> None:
+    def __init__(self, code: grpc.StatusCode, message: str, method: str, address: str, details: bytes = b"") -> None:
         self.code = code
         self.method = method
         self.address = address

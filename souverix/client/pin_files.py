@@ -133,9 +133,7 @@ class ContextVerifier:
                 raise
             return Anchor(to_pem(other_cas).decode(), name, ())
 
-    def _pin(
-        self, presented: Sequence[bytes], name: str, roots: Sequence[x509.Certificate]
-    ) -> Anchor:
+    def _pin(self, presented: Sequence[bytes], name: str, roots: Sequence[x509.Certificate]) -> Anchor:
         from souverix.trust.anchors import get_ca_refs, verify_server
         from souverix.trust.certificates import iter_issuers, parse_pem
 
@@ -176,9 +174,7 @@ def _encode(pins: CaPins) -> bytes:
 def _decode(data: bytes) -> CaPins:
     document, pins = json.loads(data), CaPins()
     for path, (generations, key, ancestor_keys, is_revoked) in document["domains"].items():
-        pins.domains[tuple(path.split("/"))] = DomainPin(
-            tuple(generations), key, tuple(ancestor_keys), is_revoked
-        )
+        pins.domains[tuple(path.split("/"))] = DomainPin(tuple(generations), key, tuple(ancestor_keys), is_revoked)
     for server, (pem, name, cas, digest, verified_s) in document["anchors"].items():
         refs = tuple(
             CaRef(domain, generation, key, tuple(alternate_keys), is_revoked)
@@ -186,7 +182,5 @@ def _decode(data: bytes) -> CaPins:
         )
         pins.anchors[server] = Anchor(pem, name, refs, digest, verified_s)
     for path, keys in document["contacts"].items():
-        pins.contacts[tuple(path.split("/"))] = {
-            key: tuple(generations) for key, generations in keys.items()
-        }
+        pins.contacts[tuple(path.split("/"))] = {key: tuple(generations) for key, generations in keys.items()}
     return pins

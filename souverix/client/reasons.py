@@ -27,13 +27,8 @@ def audit_reason(
     """
     reason_bytes = reason.encode(errors="replace")
     if len(reason_bytes) > MAX_REASON_BYTES:
-        raise BadInput(
-            f"the reason is too long ({len(reason_bytes)} bytes)",
-            f"shorten it to {MAX_REASON_BYTES} bytes",
-        )
-    token = AUDIT_METADATA.set(
-        (("souverix-reason", quote(reason_bytes)), ("souverix-client", client))
-    )
+        raise BadInput(f"the reason is too long ({len(reason_bytes)} bytes)", f"shorten it to {MAX_REASON_BYTES} bytes")
+    token = AUDIT_METADATA.set((("souverix-reason", quote(reason_bytes)), ("souverix-client", client)))
     try:
         yield
     finally:

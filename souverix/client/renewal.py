@@ -73,10 +73,7 @@ class Renewer:
         from souverix.trust.files import TrustFiles
 
         if not self._context.tls:
-            raise BadInput(
-                "only certificates in a TLS directory can be renewed",
-                "specify the directory with `tls`",
-            )
+            raise BadInput("only certificates in a TLS directory can be renewed", "specify the directory with `tls`")
         with _lock_schedule_file(self._directory, wait=True):
             return self._renew(self._context, TrustFiles.in_directory(self._directory).read())
 
@@ -103,9 +100,7 @@ class Renewer:
                     )
                 return has_new_pins or files.read() != credentials
         except (ClientError, TrustError) as error:
-            warn(
-                f"failed to apply the CA rotation to the certificate in {self._context.tls}: {error}"
-            )
+            warn(f"failed to apply the CA rotation to the certificate in {self._context.tls}: {error}")
             return False
 
     def refresh_pins(self) -> bool:
@@ -150,12 +145,9 @@ class Renewer:
                 credentials = files.read()  # Another process may have just renewed it.
                 schedule_file.truncate(0)
                 schedule_file.write(str(time.time() + _compute_check_delay_s(credentials)))
-                with suppress(
-                    ClientError
-                ):  # The caller's own RPCs will report connection problems.
+                with suppress(ClientError):  # The caller's own RPCs will report connection problems.
                     self._sync_trust_bundle(
-                        replace(self._context, retry_for_s=0, timeout_s=TRUST_BUNDLE_TIMEOUT_S),
-                        credentials,
+                        replace(self._context, retry_for_s=0, timeout_s=TRUST_BUNDLE_TIMEOUT_S), credentials
                     )
                 if _compute_due_in_s(credentials := files.read()) <= 0:
                     retry_for_s = min(self._context.retry_for_s, MAX_RETRY_FOR_S)
@@ -189,9 +181,7 @@ class Renewer:
             bundle, has_risen = self._fetch_trust_bundle(context, request)
             has_new_pins |= has_risen
             new_credentials = apply_trust_bundle(credentials, bundle)
-            write_credentials(
-                TrustFiles.in_directory(self._directory), credentials, new_credentials
-            )
+            write_credentials(TrustFiles.in_directory(self._directory), credentials, new_credentials)
             if must_renew(new_credentials, bundle):
                 new_credentials = self._renew(context, new_credentials)
             if new_credentials == credentials:
@@ -240,13 +230,9 @@ class Renewer:
         write_identity(self._directory, credentials.key_pem, credentials.certificates)
         key = new_tls_key()
         csr = new_csr(key)
-        request = enrollment_pb2.RenewUserCertificateRequest(
-            request=csr, signature=sign(credentials.key, b"", csr)
-        )
+        request = enrollment_pb2.RenewUserCertificateRequest(request=csr, signature=sign(credentials.key, b"", csr))
         reply = self._call(_find_issuer_context(context, credentials), request)
-        new_credentials = Credentials(
-            key, tuple(map(parse_der, reply.certificates)), credentials.roots
-        )
+        new_credentials = Credentials(key, tuple(map(parse_der, reply.certificates)), credentials.roots)
         # Verify no earlier than the start of the validity period, because the controller's clock may be ahead.
         verify_time = max(
             datetime.now(UTC),
@@ -269,18 +255,14 @@ class Renewer:
 def _compute_due_in_s(credentials: Credentials) -> float:
     from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, compute_renewal_time
 
-    return (
-        compute_renewal_time(credentials.leaf, EARLIEST_RENEWAL_FRACTION).timestamp() - time.time()
-    )
+    return compute_renewal_time(credentials.leaf, EARLIEST_RENEWAL_FRACTION).timestamp() - time.time()
 
 
 def _compute_check_delay_s(credentials: Credentials) -> float:
     """Returns the time until renewal is due. After that, attempts become more frequent as the expiry approaches."""
     delay_s = _compute_due_in_s(credentials)
     if delay_s <= 0:
-        delay_s = max(
-            (credentials.leaf.not_valid_after_utc.timestamp() - time.time()) / 8, MIN_RETRY_DELAY_S
-        )
+        delay_s = max((credentials.leaf.not_valid_after_utc.timestamp() - time.time()) / 8, MIN_RETRY_DELAY_S)
     return min(delay_s, CHECK_INTERVAL_S)
 
 

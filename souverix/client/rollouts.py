@@ -43,8 +43,7 @@ def get_active_exceptions(rollout: rollout_pb2.Rollout) -> list[rollout_pb2.Roll
     return [
         exception
         for exception in rollout.exceptions
-        if (exception.freeze_domain or exception.groups)
-        and exception.expire_time.ToMilliseconds() > time.time() * 1000
+        if (exception.freeze_domain or exception.groups) and exception.expire_time.ToMilliseconds() > time.time() * 1000
     ]
 
 
@@ -76,9 +75,7 @@ def is_job(rollout: rollout_pb2.Rollout) -> bool:
 def is_rollout_idle(rollout: rollout_pb2.Rollout) -> bool:
     """Returns whether a rollout has finished, is paused, or has rolled back all available nodes."""
     if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not is_job(rollout):
-        return bool(rollout.waves) and not any(
-            wave.ready or wave.updating or wave.soaking for wave in rollout.waves
-        )
+        return bool(rollout.waves) and not any(wave.ready or wave.updating or wave.soaking for wave in rollout.waves)
     return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED or is_rollout_stopped(rollout)
 
 
@@ -91,9 +88,7 @@ def is_rollout_stopped(rollout: rollout_pb2.Rollout) -> bool:
     )
 
 
-def prune_blockers(
-    components: Set[str], other_policies: Iterable[tuple[str, Set[str], bool]]
-) -> list[str]:
+def prune_blockers(components: Set[str], other_policies: Iterable[tuple[str, Set[str], bool]]) -> list[str]:
     """Returns the policies that must finish rolling out before a policy can be pruned.
 
     `components` are the components of the policy to prune. `other_policies` lists (name, components, is_complete) for
@@ -133,16 +128,8 @@ def describe_update(change: plan_pb2.VulnerabilityChange) -> str:
 
 def vulnerability_lines(change: plan_pb2.VulnerabilityChange) -> list[str]:
     """Describes the vulnerabilities that an update fixes, introduces and leaves unfixed, and any gaps in the data."""
-    samples = {
-        "fixes": change.fixed,
-        "introduces": change.introduced,
-        "does not fix": change.remaining,
-    }
-    lines = [
-        f"{verb} {describe_vulnerabilities(sample)}"
-        for verb, sample in samples.items()
-        if sample.count
-    ]
+    samples = {"fixes": change.fixed, "introduces": change.introduced, "does not fix": change.remaining}
+    lines = [f"{verb} {describe_vulnerabilities(sample)}" for verb, sample in samples.items() if sample.count]
     lines += [f"unknown: {reason}" for reason in change.unknown]
     return lines or ["no known vulnerabilities before or after the update"]
 
@@ -150,9 +137,7 @@ def vulnerability_lines(change: plan_pb2.VulnerabilityChange) -> list[str]:
 def describe_vulnerabilities(sample: plan_pb2.VulnerabilitySample) -> str:
     """Summarizes a list of vulnerabilities, such as "CVE-2021-44228 (critical) and 3 more"."""
     severity_enum = supply_chain_pb2.VulnerabilitySeverity.DESCRIPTOR
-    listing = ", ".join(
-        f"{entry.id} ({enum_name(severity_enum, entry.severity).lower()})" for entry in sample.worst
-    )
+    listing = ", ".join(f"{entry.id} ({enum_name(severity_enum, entry.severity).lower()})" for entry in sample.worst)
     omitted_count = sample.count - len(sample.worst)
     return f"{listing} and {omitted_count} more" if omitted_count else listing
 

@@ -47,9 +47,7 @@ def build_software_rows(node: node_pb2.Node) -> list[SoftwareRow]:
             enum_field_name(component, "verdict"),
             component.reason or component.caveat,
             _describe_origin(component),
-            format_node_verification(
-                reported_components.get(component.name, node_pb2.ComponentState())
-            ),
+            format_node_verification(reported_components.get(component.name, node_pb2.ComponentState())),
         )
         for component in node.supply_chain.components
     ]
@@ -66,17 +64,13 @@ def declared_versions(spec: policy_pb2.PolicySpec | node_pb2.DesiredState) -> di
 def reported_versions(actual: node_pb2.ActualState) -> dict[str, str]:
     """Maps component names to their reported versions, omitting components without a version."""
     return {
-        component.name: component.version
-        for component in actual.components
-        if component.name and component.version
+        component.name: component.version for component in actual.components if component.name and component.version
     }
 
 
 def format_versions(versions: Mapping[str, str]) -> str:
     """Formats versions by component, such as "redis=7.2,sip=2.0". Without a version, only the name is shown."""
-    return ",".join(
-        f"{name}={version}" if version else name for name, version in sorted(versions.items())
-    )
+    return ",".join(f"{name}={version}" if version else name for name, version in sorted(versions.items()))
 
 
 def get_component_field(component: str, field: str) -> str:
@@ -87,10 +81,7 @@ def get_component_field(component: str, field: str) -> str:
 
 def _describe_origin(component: supply_chain_pb2.InstalledComponent) -> str:
     builder = component.provenance.removeprefix("signed-by-")
-    parts = (
-        component.signer and f"signed by {component.signer}",
-        builder and f"provenance by {builder}",
-    )
+    parts = (component.signer and f"signed by {component.signer}", builder and f"provenance by {builder}")
     return ", ".join(filter(None, parts))
 
 
@@ -98,9 +89,7 @@ def describe_step_targets(step: node_pb2.NodeStep) -> str:
     """Describes the changes that a rollout applies to one node, such as "sip 2.0, modem 1.1 and configuration"."""
     parts = []
     for component in step.components:
-        change = " and ".join(
-            filter(None, (component.version, component.config_hash and "configuration"))
-        )
+        change = " and ".join(filter(None, (component.version, component.config_hash and "configuration")))
         change = change or component.updater
         parts.append(f"{component.name} {change}".strip())
     return ", ".join(parts)

@@ -44,9 +44,7 @@ def format_purl(purl: str) -> str:
 
 def format_affected_packages(vulnerability: vulnerability_pb2.Vulnerability) -> str:
     """Lists the first few affected packages."""
-    return _abbreviate(
-        vulnerability, (format_purl(finding.purl) for finding in vulnerability.findings)
-    )
+    return _abbreviate(vulnerability, (format_purl(finding.purl) for finding in vulnerability.findings))
 
 
 def format_affected_components(vulnerability: vulnerability_pb2.Vulnerability) -> str:
@@ -75,11 +73,7 @@ def explain_finding(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
     """Explains why a finding is suppressed or undecided. Returns an empty string for a confirmed finding."""
     suppression = finding.suppression
     source = "/".join(suppression.source.split("/")[1::2])
-    return (
-        f"{suppression.reason} ({suppression.author} in {source})"
-        if suppression.source
-        else finding.reason
-    )
+    return f"{suppression.reason} ({suppression.author} in {source})" if suppression.source else finding.reason
 
 
 def _abbreviate(vulnerability: vulnerability_pb2.Vulnerability, texts: Iterable[str]) -> str:

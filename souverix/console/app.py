@@ -30,13 +30,7 @@ from souverix.console.form_handler import FormHandler, parse_form
 from souverix.console.forms.action import simplify_denial
 from souverix.console.lists import export_csv
 from souverix.console.live import LivePages
-from souverix.console.navigation import (
-    Navigation,
-    follow_page,
-    load_menu_counts,
-    load_navigation,
-    remember_selection,
-)
+from souverix.console.navigation import Navigation, follow_page, load_menu_counts, load_navigation, remember_selection
 from souverix.console.pages import (
     attention,
     audit,
@@ -59,17 +53,10 @@ from souverix.console.pages import (
 )
 from souverix.console.point_in_time import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView, with_index_lag
-from souverix.formatting import (
-    format_count,
-    format_size,
-    format_whole_duration,
-    is_node_unreachable,
-)
+from souverix.formatting import format_count, format_size, format_whole_duration, is_node_unreachable
 
 
-async def _show_resource_page(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def _show_resource_page(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
     from souverix.console.resources.pages import show_resources
 
@@ -256,8 +243,7 @@ class Renderer:
             "at": as_of,
             "navigation": navigation or Navigation(),
             "has_history": any(
-                route.path in POINT_IN_TIME_PAGES and route.path_regex.match(request.url.path)
-                for route, _ in _ROUTES
+                route.path in POINT_IN_TIME_PAGES and route.path_regex.match(request.url.path) for route, _ in _ROUTES
             ),
             "parameters": request.query_params,
             "theme": request.cookies.get("theme", ""),
@@ -295,9 +281,7 @@ class Console:
         """Serves the requested page, or a CSV export of one of its lists."""
         return await self._respond(request, self._load_page(request))
 
-    async def show_result(
-        self, request: Request, pending_result: Awaitable[PageView | Response]
-    ) -> Response:
+    async def show_result(self, request: Request, pending_result: Awaitable[PageView | Response]) -> Response:
         """Awaits a request handler, and renders its view or `ClientError` as a static page. Other responses are
         returned unchanged.
         """
@@ -334,18 +318,14 @@ class Console:
                     return PageView("history-unsupported", "Point-in-time view not supported", {})
                 try:
                     async with self._load_limit:
-                        return await with_index_lag(
-                            load(self.client, route_scope["path_params"], query)
-                        )
+                        return await with_index_lag(load(self.client, route_scope["path_params"], query))
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
                 except ApiError as rpc_error:
                     if rpc_error.reason != HISTORY_QUERY_TOO_LARGE:
                         raise
                     domain = route_scope["path_params"].get("domain", "")
-                    return await domains.show_children(
-                        self.client, domain, query["at"], rpc_error.message
-                    )
+                    return await domains.show_children(self.client, domain, query["at"], rpc_error.message)
         return PageView("empty", "Not found", {})
 
     async def _render_live_content(self, url: str) -> str:
@@ -372,9 +352,7 @@ class Console:
             del self._last_content[next(iter(self._last_content))]
         return content
 
-    async def _respond(
-        self, request: Request, pending_page: Awaitable[_Page | Response]
-    ) -> Response:
+    async def _respond(self, request: Request, pending_page: Awaitable[_Page | Response]) -> Response:
         """Loads a page and its navigation concurrently, and renders them. Redirects and downloads are returned
         unchanged.
         """
@@ -386,9 +364,7 @@ class Console:
         if page.live_url:
             self._cache_content(page.live_url, content)
             self._live.evict(page.live_url)
-        response = self._renderer.render_page(
-            request, page.view, page.status, content, page.live_url, self, navigation
-        )
+        response = self._renderer.render_page(request, page.view, page.status, content, page.live_url, self, navigation)
         remember_selection(request, response, navigation)
         return response
 
@@ -441,9 +417,7 @@ class Console:
         is_submitted = request.method == "POST" and self.has_valid_token(form)
         form |= {"back": sanitize_local_url(form.get("back", "")), "token": self.form_token}
         try:
-            response = await self.form_handler.handle(
-                request.path_params["action"], form, is_submitted=is_submitted
-            )
+            response = await self.form_handler.handle(request.path_params["action"], form, is_submitted=is_submitted)
         except ClientError as error:
             return _Page(*_error_page(error))
         if response is None:

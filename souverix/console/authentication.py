@@ -56,9 +56,7 @@ class KeyAuthenticator:
             return response
         if self._is_key(request.cookies.get(cookie_name, "")):
             return self._console
-        return self._renderer.render_page(
-            request, PageView("locked", "Access key required", {}), 403
-        )
+        return self._renderer.render_page(request, PageView("locked", "Access key required", {}), 403)
 
     def session_key(self, request: Request) -> str:
         """See `Authenticator`. All browsers that have the access key share one session."""

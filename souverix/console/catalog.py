@@ -37,8 +37,7 @@ ACTIONS = {
     **enrollments.ACTIONS,
     "cancel-command": FormAction(
         "Cancel command",
-        "Stops further deliveries. Nodes that already received the command are asked to stop, but "
-        "may still finish it.",
+        "Stops further deliveries. Nodes that already received the command are asked to stop, but may still finish it.",
         "command cancel {name}",
     ),
     **node_actions.TRANSITIONS,

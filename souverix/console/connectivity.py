@@ -34,9 +34,7 @@ def is_upstream(domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse 
     return site is not None and bool(site.domain) and site.domain not in domain.path
 
 
-def get_domain_mode(
-    domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse | None = None
-) -> int:
+def get_domain_mode(domain: domain_pb2.Domain, site: controller_pb2.GetSiteResponse | None = None) -> int:
     """Returns the connectivity mode to show for a remote domain.
 
     When a site loses its parent, the site is the autonomous side, and the state of the upstream domains is unknown.

@@ -45,17 +45,7 @@ MODES: dict[int, ModeStyle] = {
 _STATES_BY_CSS_CLASS = {
     "good": {"ok", "up", "healthy", "in spec", "succeeded", "completed", "approved"},
     "warn": {"degraded", "drifting", "out of date", "paused", "pending", "unusual", "medium"},
-    "bad": {
-        "failed",
-        "down",
-        "stuck",
-        "rolled back",
-        "quarantined",
-        "refused",
-        "rejected",
-        "critical",
-        "high",
-    },
+    "bad": {"failed", "down", "stuck", "rolled back", "quarantined", "refused", "rejected", "critical", "high"},
 }
 
 _ACRONYMS = {"API", "CPU", "GPU", "OIDC", "SBOM", "SPDX", "TLS", "TPM"}
@@ -147,9 +137,7 @@ def short_name(name: str) -> str:
 
 def state_css_class(label: str) -> str:
     """Returns the CSS class for a state label: "good", "warn", "bad", or an empty string."""
-    return next(
-        (style for style, states in _STATES_BY_CSS_CLASS.items() if label.lower() in states), ""
-    )
+    return next((style for style, states in _STATES_BY_CSS_CLASS.items() if label.lower() in states), "")
 
 
 def format_age(time: Timestamp, now: datetime | None = None) -> str:
@@ -222,6 +210,4 @@ def format_percent(part: int, whole: int) -> str:
         return "< 0.1 %"
     if part < whole and percentage > 99.9:
         return "> 99.9 %"
-    return (
-        f"{percentage:.1f} %" if percentage < 10 or 99 < percentage < 100 else f"{percentage:.0f} %"
-    )
+    return f"{percentage:.1f} %" if percentage < 10 or 99 < percentage < 100 else f"{percentage:.0f} %"

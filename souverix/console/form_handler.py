@@ -67,17 +67,13 @@ class FormHandler:
             if response is None:
                 form = {**form, "form_id": form_id}
                 submission = (
-                    FormSubmission(self._client, action, form)
-                    if action
-                    else PolicyEditor(self._client, name, form)
+                    FormSubmission(self._client, action, form) if action else PolicyEditor(self._client, name, form)
                 )
                 response = await submission.handle(is_submitted=is_submitted)
             if response.notice:
                 # A result panel can contain a secret, so cache a redirect instead.
                 duplicate_response = FormResponse(
-                    None,
-                    form["back"],
-                    "This form was already submitted. Its result is shown only once.",
+                    None, form["back"], "This form was already submitted. Its result is shown only once."
                 )
                 self._responses[key] = duplicate_response if action and action.result else response
                 self._notice = response.notice if response.url else ""

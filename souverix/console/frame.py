@@ -16,11 +16,7 @@ MENU = (
         "/software": "Software",
         "/vulnerabilities": "Vulnerabilities",
     },
-    {
-        "/conflicts": "Conflicts",
-        "/outages": "Outages",
-        "/bundles": "Bundles",
-    },
+    {"/conflicts": "Conflicts", "/outages": "Outages", "/bundles": "Bundles"},
     {"/audit": "Audit log", "/role-bindings": "Access", "/more": "More"},
 )
 

@@ -54,9 +54,7 @@ class Listing:
 
 
 def _get_first_repeated_field(reply: Any) -> Sequence[Any]:
-    return list(
-        getattr(reply, next(field.name for field in reply.DESCRIPTOR.fields if field.is_repeated))
-    )
+    return list(getattr(reply, next(field.name for field in reply.DESCRIPTOR.fields if field.is_repeated)))
 
 
 async def fetch_page(
@@ -113,9 +111,7 @@ async def fetch_page(
     return Listing(page_rows, offset, count, next_page, key, query, columns, read_all, reply)
 
 
-def paginate(
-    rows: Sequence[Any], query: Mapping[str, str], columns: Columns, *, key: str = "page"
-) -> Listing:
+def paginate(rows: Sequence[Any], query: Mapping[str, str], columns: Columns, *, key: str = "page") -> Listing:
     """Returns one page of the in-memory list `rows`. `query[key]` selects the page.
 
     Raises:

@@ -49,9 +49,7 @@ class LivePages:
     async def content(self, url: str) -> str:
         """Returns a page's latest content, or an empty string if its first render has not finished."""
         now_s = time.monotonic()
-        for idle_url in [
-            key for key, entry in self._pages.items() if now_s - entry.last_poll_s > IDLE_TTL_S
-        ]:
+        for idle_url in [key for key, entry in self._pages.items() if now_s - entry.last_poll_s > IDLE_TTL_S]:
             self.evict(idle_url)
         page = self._pages.get(url)
         if page is None or page.is_due(now_s):

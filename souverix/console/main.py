@@ -26,11 +26,7 @@ EXIT_CONFIG = 78
 EXIT_TEMPFAIL = 75
 
 _config_option = option(
-    "--config FILE",
-    "Path to the TOML configuration file.",
-    "path",
-    type=click.Path(path_type=Path),
-    required=True,
+    "--config FILE", "Path to the TOML configuration file.", "path", type=click.Path(path_type=Path), required=True
 )
 
 
@@ -58,10 +54,7 @@ def run(path: Path) -> None:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=directory).close()
         except OSError as error:
-            click.echo(
-                f"souverix-console: cannot write to state_dir {directory}: {error.strerror}",
-                err=True,
-            )
+            click.echo(f"souverix-console: cannot write to state_dir {directory}: {error.strerror}", err=True)
             sys.exit(EXIT_TEMPFAIL if is_transient(error) else EXIT_CONFIG)
         asyncio.run(console.serve())
 
@@ -87,9 +80,7 @@ def check(path: Path) -> None:
         _with_console(path, report)
 
 
-def _with_console(
-    path: Path, callback: Callable[[Any], None], transient_code: int = EXIT_CONFIG
-) -> None:
+def _with_console(path: Path, callback: Callable[[Any], None], transient_code: int = EXIT_CONFIG) -> None:
     try:
         from souverix.console.server import SharedConsole
     except ImportError as error:

@@ -91,12 +91,8 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
         )
         domains |= {domain.id: domain for domain in reply.domains if domain.path}
         has_more = bool(reply.next_page_token)
-    navigation = Navigation(
-        domains=domains, roots=site.visible_domains, is_complete=not (has_more or unlisted_roots)
-    )
-    url_domain = (
-        site.home_domain if request.url.path == "/" else request.path_params.get("domain", "")
-    )
+    navigation = Navigation(domains=domains, roots=site.visible_domains, is_complete=not (has_more or unlisted_roots))
+    url_domain = site.home_domain if request.url.path == "/" else request.path_params.get("domain", "")
     for candidate in (url_domain, request.cookies.get(_cookie_name(request), "")):
         navigation = await _include_domain(client, navigation, candidate)
         if candidate in navigation.domains:
@@ -104,9 +100,7 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
     return await _select(client, request, navigation, site.home_domain)
 
 
-async def follow_page(
-    client: AsyncClient, request: Request, navigation: Navigation, domain: str
-) -> Navigation:
+async def follow_page(client: AsyncClient, request: Request, navigation: Navigation, domain: str) -> Navigation:
     """Loads the domain that a page belongs to, and selects it if it is outside the previous selection's subtree."""
     navigation = await _include_domain(client, navigation, domain)
     path = navigation.breadcrumb(domain)
@@ -122,9 +116,7 @@ def remember_selection(request: Request, response: Response, navigation: Navigat
         response.set_cookie(name, navigation.selected, httponly=True, samesite="lax")
 
 
-async def _select(
-    client: AsyncClient, request: Request, navigation: Navigation, domain: str
-) -> Navigation:
+async def _select(client: AsyncClient, request: Request, navigation: Navigation, domain: str) -> Navigation:
     is_historical = bool(request.query_params.get("at"))
     counts = {} if is_historical else await load_menu_counts(client, domain)
     return replace(navigation, selected=domain, counts=counts)
@@ -157,17 +149,10 @@ async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
 async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     site, reply, attention, pending = await asyncio.gather(
         client.call(controller_pb2.GetSiteRequest()),
-        client.call(
-            domain_pb2.GetDomainRequest(
-                name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-            )
-        ),
+        client.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)),
         client.call(
             attention_pb2.ListAttentionItemsRequest(
-                domain=domain,
-                include_subtree=True,
-                states=[attention_pb2.ATTENTION_STATE_OPEN],
-                page_size=1,
+                domain=domain, include_subtree=True, states=[attention_pb2.ATTENTION_STATE_OPEN], page_size=1
             )
         ),
         client.call(
@@ -190,9 +175,7 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
         return dict.fromkeys(counts, "?")
     is_stale = reply.domain.summary.unreachable_domain_count > 0
     marker = "*" if is_stale else ""
-    labels = {
-        entry: format_number(count) + marker for entry, count in counts.items() if count or is_stale
-    }
+    labels = {entry: format_number(count) + marker for entry, count in counts.items() if count or is_stale}
     if pending.next_page_token:
         labels["enrollments"] = f"{len(pending.enrollments)}+{marker}"
     if reply.domain.HasField("unreachable_since_time"):

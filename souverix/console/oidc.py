@@ -118,9 +118,7 @@ class OidcClient:
 
     async def renew(self, tokens: UserTokens) -> UserTokens:
         """Exchanges the refresh token for new tokens. Raises `SignInFailed` on failure."""
-        new_tokens = await self._request_tokens(
-            "", grant_type="refresh_token", refresh_token=tokens.refresh_token
-        )
+        new_tokens = await self._request_tokens("", grant_type="refresh_token", refresh_token=tokens.refresh_token)
         if new_tokens.user_id != tokens.user_id:
             raise SignInFailed("the renewed ID token belongs to a different user")
         return new_tokens._replace(refresh_token=new_tokens.refresh_token or tokens.refresh_token)
@@ -133,9 +131,7 @@ class OidcClient:
         # The client ID and secret must be URL-encoded for basic authentication (RFC 6749, section 2.3.1).
         auth = (quote(self._client_id, ""), quote(self._secret, "")) if self._secret else None
         response = _read_json(
-            await self._request(
-                "POST", endpoints.token, data={**form, "client_id": self._client_id}, auth=auth
-            )
+            await self._request("POST", endpoints.token, data={**form, "client_id": self._client_id}, auth=auth)
         )
         id_token = str(response.get("id_token", ""))
         try:
@@ -150,9 +146,7 @@ class OidcClient:
                 options={"require": ["exp", "iat", "sub"]},
             )
         except (jwt.PyJWTError, TrustError) as error:
-            raise SignInFailed(
-                f"the OIDC provider returned an invalid ID token: {error}"
-            ) from error
+            raise SignInFailed(f"the OIDC provider returned an invalid ID token: {error}") from error
         if nonce and claims.get("nonce") != nonce:
             raise SignInFailed("the ID token's nonce does not match this sign-in attempt")
         names = (claims.get(claim) for claim in ("preferred_username", "email", "name", "sub"))
@@ -185,9 +179,7 @@ class OidcClient:
             reason = str(error) or type(error).__name__
             raise SignInFailed(f"failed to reach the OIDC provider: {reason}") from error
         if not response.is_success:
-            raise SignInFailed(
-                f"the OIDC provider returned HTTP {response.status_code}: {response.text:.200}"
-            )
+            raise SignInFailed(f"the OIDC provider returned HTTP {response.status_code}: {response.text:.200}")
         return response.content
 
 

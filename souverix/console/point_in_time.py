@@ -26,9 +26,7 @@ def apply_point_in_time(html: str, as_of: str) -> str:
 
     html = _ACTION_LINK_PATTERN.sub(r"<button disabled>\1</button>", html)
     html = _LINK_PATTERN.sub(add_time, html)
-    return _SEARCH_FORM.sub(
-        lambda match: f'{match[0]}<input type="hidden" name="at" value="{escape(as_of)}">', html
-    )
+    return _SEARCH_FORM.sub(lambda match: f'{match[0]}<input type="hidden" name="at" value="{escape(as_of)}">', html)
 
 
 def live_view_url(url: str) -> str:

@@ -25,15 +25,13 @@ from souverix.console.frame import STATIC, STYLES
 from souverix.console.navigation import select_domain
 
 _STYLE_SOURCES = " ".join(
-    f"'sha256-{base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()}'"
-    for style in STYLES.values()
+    f"'sha256-{base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()}'" for style in STYLES.values()
 )
 
 #: Blocks third-party scripts, fonts and images, and inline scripts. Only the style sheets in `STYLES` are allowed.
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; form-action 'self'; "
-    f"style-src {_STYLE_SOURCES}; "
-    + "; ".join(f"{kind}-src 'self'" for kind in ("connect", "font", "img", "script"))
+    f"style-src {_STYLE_SOURCES}; " + "; ".join(f"{kind}-src 'self'" for kind in ("connect", "font", "img", "script"))
 )
 
 HEADERS = {
@@ -82,9 +80,7 @@ def create_app(authenticator: Authenticator) -> Starlette:
             Mount("/static", files, middleware=[Middleware(GZipMiddleware)]),
             Mount("", routes=routes, middleware=[Middleware(_HeadersMiddleware)]),
         ],
-        middleware=[
-            Middleware(TrustedHostMiddleware, allowed_hosts=authenticator.hosts, www_redirect=False)
-        ],
+        middleware=[Middleware(TrustedHostMiddleware, allowed_hosts=authenticator.hosts, www_redirect=False)],
     )
 
 

@@ -69,9 +69,7 @@ class SharedConsole:
         ) as http_client:
             provider = self._create_oidc_client(http_client)
             sessions = SessionStore(provider, self._context, renderer, session_s)
-            authenticator = SignInAuthenticator(
-                url, provider, LoginCodes(self._context), sessions, renderer
-            )
+            authenticator = SignInAuthenticator(url, provider, LoginCodes(self._context), sessions, renderer)
             host, _, port = self.settings.listen.rpartition(":")
             tls = self._tls
             config = uvicorn.Config(
@@ -95,9 +93,7 @@ class SharedConsole:
         if sign_in is None:
             return None
         redirect_url = self.settings.public_url + RETURN_PATH
-        return OidcClient(
-            http, sign_in.issuer, sign_in.client_id, self._secret, redirect_url, sign_in.scopes
-        )
+        return OidcClient(http, sign_in.issuer, sign_in.client_id, self._secret, redirect_url, sign_in.scopes)
 
     async def _reload_certificate(self) -> None:
         """Periodically reloads the TLS certificate, so that a renewal takes effect without a restart."""
@@ -130,7 +126,5 @@ def _load_server_tls(files: TlsSection) -> ssl.SSLContext:
     try:
         tls.load_cert_chain(files.certificate, files.key)
     except OSError as error:  # The original error does not include the paths.
-        raise OSError(
-            f"failed to load TLS certificate {files.certificate} and key {files.key}: {error}"
-        ) from error
+        raise OSError(f"failed to load TLS certificate {files.certificate} and key {files.key}: {error}") from error
     return tls

@@ -44,13 +44,7 @@ class SessionStore:
     shared between a user's browsers, but never between users.
     """
 
-    def __init__(
-        self,
-        provider: OidcClient | None,
-        context: Context,
-        renderer: Renderer,
-        session_s: float,
-    ) -> None:
+    def __init__(self, provider: OidcClient | None, context: Context, renderer: Renderer, session_s: float) -> None:
         self._provider = provider
         self._context = context
         self._renderer = renderer
@@ -60,28 +54,18 @@ class SessionStore:
     async def create(self, tokens: UserTokens) -> str:
         """Creates a session and returns its secret key."""
         now_s = time.time()
-        user_keys = [
-            key
-            for key, session in self._sessions.items()
-            if session.tokens.user_id == tokens.user_id
-        ]
+        user_keys = [key for key, session in self._sessions.items() if session.tokens.user_id == tokens.user_id]
         if len(user_keys) >= MAX_SESSIONS_PER_USER:
             await self.end(user_keys[0])
         for key, session in list(self._sessions.items()):  # Oldest first.
             if session.expires_s <= now_s or len(self._sessions) >= MAX_SESSIONS:
                 await self.end(key)
         existing_consoles = (
-            session.console
-            for session in self._sessions.values()
-            if session.tokens.user_id == tokens.user_id
+            session.console for session in self._sessions.values() if session.tokens.user_id == tokens.user_id
         )
-        console = next(existing_consoles, None) or Console(
-            AsyncClient(self._context), self._renderer, tokens.name
-        )
+        console = next(existing_consoles, None) or Console(AsyncClient(self._context), self._renderer, tokens.name)
         key = secrets.token_urlsafe()
-        self._sessions[key] = _BrowserSession(
-            console, tokens, now_s + self._session_s, _compute_renewal_time_s(tokens)
-        )
+        self._sessions[key] = _BrowserSession(console, tokens, now_s + self._session_s, _compute_renewal_time_s(tokens))
         self._use_newest_token(console)
         return key
 
@@ -127,9 +111,7 @@ class SessionStore:
         """Switches a console to the user's token with the latest expiry. Returns False if the user has no sessions
         left.
         """
-        user_tokens = [
-            session.tokens for session in self._sessions.values() if session.console is console
-        ]
+        user_tokens = [session.tokens for session in self._sessions.values() if session.console is console]
         newest_tokens = max(user_tokens, key=lambda tokens: tokens.expires_s, default=None)
         token = newest_tokens.token if newest_tokens else ""
         console.client.context = replace(console.client.context, token=token)

@@ -23,9 +23,7 @@ class ControllerSection:
     """The controller that the console connects to."""
 
     #: The address of each replica's listener for token-authenticated users (`listen.user_address`).
-    addresses: Annotated[
-        tuple[Address, ...], Rule("1 to 16 addresses", lambda addresses: 0 < len(addresses) <= 16)
-    ]
+    addresses: Annotated[tuple[Address, ...], Rule("1 to 16 addresses", lambda addresses: 0 < len(addresses) <= 16)]
     #: PEM file with the trusted root CA certificates.
     ca: Path
     #: The DNS name to verify in the controller's certificate. Defaults to the host in its address.
@@ -37,9 +35,7 @@ class SignInSection:
     """The OpenID Connect (OIDC) provider that authenticates users."""
 
     #: The issuer URL. Must match the controllers' `access.oidc.issuer`.
-    issuer: Annotated[
-        str, Rule("an https:// URL, or an http:// URL on a loopback address", is_private_url)
-    ]
+    issuer: Annotated[str, Rule("an https:// URL, or an http:// URL on a loopback address", is_private_url)]
     #: The console's OIDC client ID. Must match the controller's `access.oidc.audience`.
     client_id: _NonEmptyString
     #: File that contains the OIDC client secret. Leave empty for a public client.
@@ -67,9 +63,7 @@ class ConsoleSettings:
 
     #: The console's external URL, without a path. Register PUBLIC_URL/signed-in as a redirect URI with the OIDC
     #: provider.
-    public_url: Annotated[
-        str, Rule("a URL such as https://console.example.net, without a path", _is_origin)
-    ]
+    public_url: Annotated[str, Rule("a URL such as https://console.example.net, without a path", _is_origin)]
     controller: ControllerSection
     #: The listen address. Without `[tls]`, it must be a loopback address, for example behind a reverse proxy.
     listen: Address = "127.0.0.1:8443"

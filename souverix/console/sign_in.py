@@ -77,9 +77,7 @@ class SignInAuthenticator:
         except SignInFailed as error:
             return self._sign_in_page(request, attempt.back, str(error))
         response = RedirectResponse(url, 303)
-        self._set_cookie(
-            response, self._attempt_cookie, urlencode(attempt._asdict()), ATTEMPT_TTL_S
-        )
+        self._set_cookie(response, self._attempt_cookie, urlencode(attempt._asdict()), ATTEMPT_TTL_S)
         return response
 
     async def _finish_sign_in(self, request: Request) -> Response:
@@ -116,17 +114,13 @@ class SignInAuthenticator:
         user_name = self._login_codes.get_user_name(code)
         if not user_name:
             return self._sign_in_page(request, "/", "the link has expired or was already used")
-        response = self._renderer.render_page(
-            request, PageView("confirm-sign-in", "Sign in", {"user_name": user_name})
-        )
+        response = self._renderer.render_page(request, PageView("confirm-sign-in", "Sign in", {"user_name": user_name}))
         self._set_cookie(response, self._attempt_cookie, code, ATTEMPT_TTL_S)
         return response
 
     # Sessions.
 
-    async def _start_session(
-        self, request: Request, tokens: UserTokens, return_url: str
-    ) -> Response:
+    async def _start_session(self, request: Request, tokens: UserTokens, return_url: str) -> Response:
         await self._sessions.end(self.session_key(request))
         response = RedirectResponse(return_url, 303)
         self._set_cookie(response, self._session_cookie, await self._sessions.create(tokens))
@@ -140,18 +134,9 @@ class SignInAuthenticator:
             await self._sessions.end(key)
         return RedirectResponse("/", 303)
 
-    def _set_cookie(
-        self, response: Response, name: str, value: str, max_age_s: int | None = None
-    ) -> None:
-        response.set_cookie(
-            name, value, max_age_s, secure=self._is_https, httponly=True, samesite="lax"
-        )
+    def _set_cookie(self, response: Response, name: str, value: str, max_age_s: int | None = None) -> None:
+        response.set_cookie(name, value, max_age_s, secure=self._is_https, httponly=True, samesite="lax")
 
     def _sign_in_page(self, request: Request, return_url: str, message: str = "") -> Response:
-        values = {
-            "back": return_url,
-            "error": message,
-            "has_provider": self._provider is not None,
-            "url": self._url,
-        }
+        values = {"back": return_url, "error": message, "has_provider": self._provider is not None, "url": self._url}
         return self._renderer.render_page(request, PageView("sign-in", "Sign in", values), 403)

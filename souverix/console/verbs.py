@@ -27,9 +27,7 @@ from souverix.v1 import controller_pb2
 #: The shutdown grace period for open browser connections.
 GRACE_S = 1
 
-_CONNECTION_HINT = (
-    "check the URL; if the console uses a private CA, set SSL_CERT_FILE to the CA certificate"
-)
+_CONNECTION_HINT = "check the URL; if the console uses a private CA, set SSL_CERT_FILE to the CA certificate"
 
 
 @click.command("console", cls=Verb)
@@ -51,18 +49,14 @@ def console(session: Session, port: int) -> None:
     try:
         listener = socket.create_server(("127.0.0.1", port))
     except OSError as error:
-        raise BadInput(
-            f"cannot listen on port {port}: {error.strerror}", "choose another port with --port"
-        ) from error
+        raise BadInput(f"cannot listen on port {port}: {error.strerror}", "choose another port with --port") from error
     # Accepted connections inherit TCP_NODELAY. Without it, the end of each response is delayed by 40 ms.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with listener:
         asyncio.run(_serve(context, listener, session.output.line))
 
 
-async def _serve(
-    context: Context, listener: socket.socket, show_url: Callable[[str], None]
-) -> None:
+async def _serve(context: Context, listener: socket.socket, show_url: Callable[[str], None]) -> None:
     with _require_console_extra():
         import uvicorn
 
@@ -74,9 +68,7 @@ async def _serve(
     async with AsyncClient(context) as client:
         renderer = Renderer()
         authenticator = KeyAuthenticator(Console(client, renderer), renderer, key)
-        config = uvicorn.Config(
-            create_app(authenticator), log_level="warning", timeout_graceful_shutdown=GRACE_S
-        )
+        config = uvicorn.Config(create_app(authenticator), log_level="warning", timeout_graceful_shutdown=GRACE_S)
         await uvicorn.Server(config).serve(sockets=[listener])
 
 
@@ -97,10 +89,7 @@ def login(session: Session, url: str) -> None:
     elif context.cert:
         files = TrustFiles(Path(context.cert), Path(context.key), Path(context.ca))
     else:
-        raise BadInput(
-            "signing in requires a client certificate",
-            "specify your certificate directory with --tls",
-        )
+        raise BadInput("signing in requires a client certificate", "specify your certificate directory with --tls")
     if not is_private_url(url):
         raise BadInput(f"{url} is not an HTTPS URL", "specify the console's public URL")
     status = session.connection.call(controller_pb2.GetStatusRequest())
@@ -117,9 +106,7 @@ def _request_login_code(url: str, token: str) -> str:
     headers = {"Authorization": f"Bearer {token}"}
     try:
         proxy_options = httpx_options(url, os.environ)
-        response = httpx.post(
-            f"{url}/hand-over", headers=headers, verify=ssl_context, **proxy_options
-        )
+        response = httpx.post(f"{url}/hand-over", headers=headers, verify=ssl_context, **proxy_options)
     except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
         raise BadInput(f"failed to connect to {url}: {error}", _CONNECTION_HINT) from error
     if not response.is_success:

@@ -66,13 +66,8 @@ def first_failure(findings: Sequence[Finding]) -> Finding | None:
 def as_document(findings: Sequence[Finding]) -> dict[str, object]:
     """Converts the findings to a JSON-serializable document."""
     failure = first_failure(findings)
-    documents = [
-        {name: str(value) for name, value in asdict(finding).items()} for finding in findings
-    ]
-    return {
-        "first_failure": documents[findings.index(failure)] if failure else None,
-        "findings": documents,
-    }
+    documents = [{name: str(value) for name, value in asdict(finding).items()} for finding in findings]
+    return {"first_failure": documents[findings.index(failure)] if failure else None, "findings": documents}
 
 
 def as_text(findings: Sequence[Finding]) -> str:
@@ -95,6 +90,4 @@ def as_text(findings: Sequence[Finding]) -> str:
             + ("; some checks were skipped" if CheckOutcome.UNTESTED in outcomes else "")
         )
     # Messages include text from servers, so replace control characters to prevent terminal injection.
-    return "\n".join(
-        "".join(char if char.isprintable() else "?" for char in line) for line in lines
-    )
+    return "\n".join("".join(char if char.isprintable() else "?" for char in line) for line in lines)

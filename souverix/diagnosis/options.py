@@ -35,9 +35,7 @@ out_option = option(
     type=click.Path(path_type=Path, dir_okay=False),
 )
 
-doctor_options = combined(
-    _timeout_option, option("--json", "Print the results as JSON.", "as_json")
-)
+doctor_options = combined(_timeout_option, option("--json", "Print the results as JSON.", "as_json"))
 
 bundle_options = combined(
     out_option,

@@ -30,9 +30,7 @@ MAX_SECRET_FILE_BYTES = 64 * 1024
 _ADDRESS = r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?"
 
 #: Captures scheme, userinfo, host and the rest. The userinfo ends at the last "@", in case a password is not encoded.
-_URL_PATTERN = re.compile(
-    rf'\b(?!spiffe:)([a-z][a-z0-9+]{{0,15}}://)([^\s"]{{1,1024}}@)?({_ADDRESS})?([^\s"]*)'
-)
+_URL_PATTERN = re.compile(rf'\b(?!spiffe:)([a-z][a-z0-9+]{{0,15}}://)([^\s"]{{1,1024}}@)?({_ADDRESS})?([^\s"]*)')
 
 #: A part of a URL's path or query that is long enough to be a key.
 _URL_KEY = re.compile(r"[^/?&=]{12,}")
@@ -68,9 +66,7 @@ class Redaction:
         """Returns a redacted copy of a configuration table for the dataclass `kind`. The table may be invalid."""
         hints = get_type_hints(kind, include_extras=True)
         return {
-            name: self._redact_setting(hints[name], value)
-            if name in hints
-            else self._withhold(value)
+            name: self._redact_setting(hints[name], value) if name in hints else self._withhold(value)
             for name, value in table.items()
         }
 
@@ -80,10 +76,7 @@ class Redaction:
         if isinstance(value, dict) and is_dataclass(kind):
             return self.redact_settings(kind, value)  # type: ignore[arg-type]
         if isinstance(value, dict) and kind is dict:
-            return {
-                name: self._redact_setting(item_types[1], item, True)
-                for name, item in value.items()
-            }
+            return {name: self._redact_setting(item_types[1], item, True) for name, item in value.items()}
         if isinstance(value, list) and kind is tuple:
             return [self._redact_setting(item_types[0], item) for item in value]
         if isinstance(value, int | float) and kind in (bool, int, float):
@@ -93,11 +86,7 @@ class Redaction:
         is_declared_public = (issubclass(kind, StrEnum) and value in tuple(kind)) or (
             kind is str and any(rule.is_public and rule.accepts(value) for rule in rules)
         )
-        if (
-            not value
-            or (is_declared_public and "@" not in value)
-            or (not is_map_entry and _is_address_or_path(value))
-        ):
+        if not value or (is_declared_public and "@" not in value) or (not is_map_entry and _is_address_or_path(value)):
             self._public_values.add(value)
             return value
         self._withhold(value)
@@ -119,12 +108,7 @@ class Redaction:
         for line in map(str.strip, secret.splitlines()):
             if url_match := _URL_PATTERN.match(line):
                 password = (url_match[2] or "").removesuffix("@").rpartition(":")[2]
-                self._secrets |= {
-                    password,
-                    unquote(password),
-                    url_match[4],
-                    *_URL_KEY.findall(url_match[4]),
-                }
+                self._secrets |= {password, unquote(password), url_match[4], *_URL_KEY.findall(url_match[4])}
             elif not line.startswith("-----"):
                 self._secrets |= {line, line.partition("=")[2], line.removeprefix("whsec_")}
 

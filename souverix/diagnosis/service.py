@@ -90,9 +90,7 @@ class Service:
 def explain_unwritable(directory: Path) -> str:
     """Explains why the current user cannot write to or create a directory, or returns an empty string if they can."""
     absolute_path = directory.absolute()
-    nearest_existing_path = next(
-        path for path in (absolute_path, *absolute_path.parents) if os.path.exists(path)
-    )
+    nearest_existing_path = next(path for path in (absolute_path, *absolute_path.parents) if os.path.exists(path))
     if not nearest_existing_path.is_dir():
         return f"{nearest_existing_path} is not a directory"
     if not os.access(nearest_existing_path, os.W_OK | os.X_OK, effective_ids=True):
@@ -145,9 +143,7 @@ def _read_unit_properties(unit: str) -> dict[str, str]:
     """Returns a systemd unit's properties, or an empty dict if systemd is unavailable."""
     command = ("systemctl", "show", "--property=LoadState,User,Environment", "--", unit)
     try:
-        result = subprocess.run(
-            command, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S, check=False
-        )
+        result = subprocess.run(command, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return {}
     return dict(line.partition("=")[::2] for line in result.stdout.splitlines())

@@ -26,12 +26,7 @@ from souverix.dial.status import get_error_reason
 from souverix.dial.validity import find_validity_problem
 from souverix.formatting import format_duration
 from souverix.trust.ca import BACKDATE_MARGIN
-from souverix.trust.certificates import (
-    certificate_identity,
-    get_dns_names,
-    get_ip_addresses,
-    parse_der,
-)
+from souverix.trust.certificates import certificate_identity, get_dns_names, get_ip_addresses, parse_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.v1 import access_pb2, access_pb2_grpc
@@ -115,9 +110,7 @@ class RouteProbe:
             cause = self._describe_error(error)
             if route.proxy is not None:
                 fix = "check https_proxy and the proxy's access rules, or add the host to no_proxy"
-                raise CheckFailed(
-                    CheckStep.PROXY, f"{route.proxy.address}: {cause}", fix
-                ) from error
+                raise CheckFailed(CheckStep.PROXY, f"{route.proxy.address}: {cause}", fix) from error
             fix = f"check this host's network and routes, and the address in {setting}"
             if isinstance(error, ConnectionRefusedError):
                 fix = (
@@ -136,9 +129,7 @@ class RouteProbe:
         if self.route.proxy is None:
             yield Finding(CheckStep.ROUTE, CheckOutcome.OK, message)
         else:
-            yield Finding(
-                CheckStep.PROXY, CheckOutcome.OK, f"proxy {self.route.proxy.address} {message}"
-            )
+            yield Finding(CheckStep.PROXY, CheckOutcome.OK, f"proxy {self.route.proxy.address} {message}")
 
     def _describe_error(self, error: OSError) -> str:
         if isinstance(error, TimeoutError):
@@ -184,9 +175,7 @@ class RouteProbe:
                 f"correct {self.destination.setting}",
             )
         return Finding(
-            CheckStep.TLS,
-            CheckOutcome.OK,
-            f"the server identifies itself as {_describe_subject(certificate)}",
+            CheckStep.TLS, CheckOutcome.OK, f"the server identifies itself as {_describe_subject(certificate)}"
         )
 
     def _check_own_certificate(self, tls: ClientTls) -> None:
@@ -197,15 +186,11 @@ class RouteProbe:
             fix = f"{_SET_CLOCK}; if this host's clock is correct, {self.destination.renewal}"
             raise CheckFailed(CheckStep.CLOCK, f"{problem} (local time is {_format_now()})", fix)
 
-    def _check_whoami(
-        self, check_role: Callable[[Answer], Finding], handshake_s: float
-    ) -> Iterator[Finding]:
+    def _check_whoami(self, check_role: Callable[[Answer], Finding], handshake_s: float) -> Iterator[Finding]:
         destination = self.destination
         timeout_s = self.timeout_s + estimate_transfer_s(handshake_s, HANDSHAKE_BYTES)
         try:
-            open_connection = Dialer(is_blocking=True).reopen(
-                self.route, destination.tls, timeout_s
-            )
+            open_connection = Dialer(is_blocking=True).reopen(self.route, destination.tls, timeout_s)
             with run_blocking(open_connection).channel as channel:
                 stub: Any = access_pb2_grpc.AccessServiceStub(channel)
                 request_time_s = time.time()
@@ -217,13 +202,9 @@ class RouteProbe:
             raise self._diagnose_rpc_error(error) from error
         yield _check_clock(response, request_time_s, response_time_s)
         if destination.tls is None:
-            yield Finding(
-                CheckStep.IDENTITY, CheckOutcome.UNTESTED, "identities are not verified without TLS"
-            )
+            yield Finding(CheckStep.IDENTITY, CheckOutcome.UNTESTED, "identities are not verified without TLS")
         else:
-            yield Finding(
-                CheckStep.IDENTITY, CheckOutcome.OK, f"authenticated as {response.principal}"
-            )
+            yield Finding(CheckStep.IDENTITY, CheckOutcome.OK, f"authenticated as {response.principal}")
         yield check_role(response)
 
     def _diagnose_rpc_error(self, error: Any) -> CheckFailed:
@@ -238,17 +219,11 @@ class RouteProbe:
             return CheckFailed(CheckStep.IDENTITY, f"authentication failed: {error.details()}", fix)
         if not isinstance(error, Unreachable) or error.timed_out:
             message = f"the request failed: {error.details()}"
-            return CheckFailed(
-                CheckStep.SERVICE, message, "run doctor on the server and check its log"
-            )
+            return CheckFailed(CheckStep.SERVICE, message, "run doctor on the server and check its log")
         cause = error.causes[str(self.route)]
         if tls is None:
             fix = f"configure TLS on this host if the server uses it, or correct {destination.setting}"
-            return CheckFailed(
-                CheckStep.TLS,
-                f"the server does not respond to plaintext connections ({cause})",
-                fix,
-            )
+            return CheckFailed(CheckStep.TLS, f"the server does not respond to plaintext connections ({cause})", fix)
         if cause.startswith(attempts.UNTRUSTED_SERVER):
             fix = "see docs/security/certificates.md#how-clients-verify-a-controller"
             return CheckFailed(CheckStep.TLS, cause, fix)
@@ -257,9 +232,7 @@ class RouteProbe:
             return CheckFailed(CheckStep.CLOCK, cause, fix)
         if tls.chain_pem is None:
             fix = "provide a client certificate, or connect to the controller's listen.user_address to use a token"
-            return CheckFailed(
-                CheckStep.IDENTITY, f"the server requires a client certificate ({cause})", fix
-            )
+            return CheckFailed(CheckStep.IDENTITY, f"the server requires a client certificate ({cause})", fix)
         return CheckFailed(
             CheckStep.IDENTITY,
             f"the server rejected the client certificate ({cause}); either it does not trust the root "
@@ -294,15 +267,9 @@ def _check_clock(response: Answer, request_time_s: float, response_time_s: float
         max_skew = format_duration(abs(ahead_s) + response_time_s - request_time_s)
         return Finding(CheckStep.CLOCK, CheckOutcome.OK, f"the clocks differ by at most {max_skew}")
     direction = "ahead of" if ahead_s > 0 else "behind"
-    message = (
-        f"this host's clock is {format_duration(round(abs(ahead_s)))} {direction} the server's"
-    )
+    message = f"this host's clock is {format_duration(round(abs(ahead_s)))} {direction} the server's"
     if abs(ahead_s) > BACKDATE_MARGIN.total_seconds():
-        raise CheckFailed(
-            CheckStep.CLOCK,
-            f"{message}, so one side will reject newly issued certificates",
-            _SET_CLOCK,
-        )
+        raise CheckFailed(CheckStep.CLOCK, f"{message}, so one side will reject newly issued certificates", _SET_CLOCK)
     return Finding(CheckStep.CLOCK, CheckOutcome.WARNING, message, _SET_CLOCK)
 
 

@@ -64,9 +64,7 @@ def write_bundle(
         log = read_log_tail(source)
         # Drop the first line of a truncated log, because a partial secret would not be recognised.
         log = log.partition(b"\n")[2] if len(log) >= MAX_LOG_BYTES else log
-        texts[f"logs/{log_number}-{Path(source).name}"] = redaction.scrub(
-            log.decode(errors="replace")
-        )
+        texts[f"logs/{log_number}-{Path(source).name}"] = redaction.scrub(log.decode(errors="replace"))
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
         for name, text in texts.items():
@@ -104,7 +102,5 @@ def _collect_versions() -> dict[str, object]:
         "system": os_name,
         "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
         "python": platform.python_version(),
-        "packages": dict(
-            sorted((package.name, package.version) for package in metadata.distributions())
-        ),
+        "packages": dict(sorted((package.name, package.version) for package in metadata.distributions())),
     }

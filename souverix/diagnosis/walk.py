@@ -32,23 +32,15 @@ class AddressProbe:
         self._destination = destination
         self._subject = f"{destination.name} {address}"
         #: Findings from name resolution and proxy selection, which precede the route probes.
-        self._dns_finding = Finding(
-            CheckStep.NAME, CheckOutcome.OK, "no DNS lookup needed for an IP address"
-        )
+        self._dns_finding = Finding(CheckStep.NAME, CheckOutcome.OK, "no DNS lookup needed for an IP address")
         self._unusable_proxy: list[Finding] = []
-        routes = [
-            *self._direct_routes(address, timeout_s),
-            *self._proxy_routes(address, environment),
-        ]
+        routes = [*self._direct_routes(address, timeout_s), *self._proxy_routes(address, environment)]
         # After a redirect, the leader's certificate must be valid for the standby's address.
         route_probes = [
-            RouteProbe(destination, replace(route, address=hinted_by or address), timeout_s)
-            for route in routes
+            RouteProbe(destination, replace(route, address=hinted_by or address), timeout_s) for route in routes
         ]
         with ThreadPoolExecutor(MAX_TARGETS + 1) as pool:
-            self.route_probes = sorted(
-                pool.map(RouteProbe.run, route_probes), key=_route_rank, reverse=True
-            )
+            self.route_probes = sorted(pool.map(RouteProbe.run, route_probes), key=_route_rank, reverse=True)
 
     def _direct_routes(self, address: str, timeout_s: float) -> list[Route]:
         host = split_host_port(address)[0]
@@ -57,17 +49,11 @@ class AddressProbe:
         except OSError as error:
             cause = error.strerror or f"no response within {timeout_s:g} s"
             fix = f"check the host name in {self._destination.setting} and this host's DNS configuration"
-            self._dns_finding = Finding(
-                CheckStep.NAME, CheckOutcome.FAILED, f"failed to resolve {host}: {cause}", fix
-            )
+            self._dns_finding = Finding(CheckStep.NAME, CheckOutcome.FAILED, f"failed to resolve {host}: {cause}", fix)
             return []
         if targets != [address]:
-            ip_addresses = ", ".join(
-                dict.fromkeys(split_host_port(target)[0] for target in targets)
-            )
-            self._dns_finding = Finding(
-                CheckStep.NAME, CheckOutcome.OK, f"{host} resolves to {ip_addresses}"
-            )
+            ip_addresses = ", ".join(dict.fromkeys(split_host_port(target)[0] for target in targets))
+            self._dns_finding = Finding(CheckStep.NAME, CheckOutcome.OK, f"{host} resolves to {ip_addresses}")
         return routes_to(address, targets)
 
     def _proxy_routes(self, address: str, environment: Mapping[str, str]) -> list[Route]:
@@ -88,28 +74,16 @@ class AddressProbe:
                 results = [self._summarize_direct_routes(other_probes), *best_probe.findings]
             else:
                 results += best_probe.findings
-                results += (
-                    _as_warning(probe)
-                    for probe in other_probes
-                    if best_probe.has_passed > probe.has_passed
-                )
+                results += (_as_warning(probe) for probe in other_probes if best_probe.has_passed > probe.has_passed)
         if self._unusable_proxy and all(finding.step is not CheckStep.TLS for finding in results):
             # No direct route works, so the proxy is needed.
-            results = [
-                _report_no_direct_route(results),
-                replace(results[1], outcome=CheckOutcome.FAILED),
-            ]
-        return [
-            replace(finding, subject=self._subject)
-            for finding in (*results, *self._skipped_checks(results))
-        ]
+            results = [_report_no_direct_route(results), replace(results[1], outcome=CheckOutcome.FAILED)]
+        return [replace(finding, subject=self._subject) for finding in (*results, *self._skipped_checks(results))]
 
     def _summarize_direct_routes(self, direct_probes: Sequence[RouteProbe]) -> Finding:
         if any(probe.has_passed for probe in direct_probes):
             return Finding(CheckStep.ROUTE, CheckOutcome.OK, "a direct connection also works")
-        return _report_no_direct_route(
-            [self._dns_finding, *(probe.findings[-1] for probe in direct_probes)]
-        )
+        return _report_no_direct_route([self._dns_finding, *(probe.findings[-1] for probe in direct_probes)])
 
     def _skipped_checks(self, findings: Sequence[Finding]) -> Iterator[Finding]:
         """Yields an UNTESTED finding for each check that was skipped after a failure."""
@@ -122,9 +96,7 @@ class AddressProbe:
                     yield Finding(step, CheckOutcome.UNTESTED, "skipped after an earlier failure")
 
 
-def diagnose_destination(
-    destination: Destination, environment: Mapping[str, str], timeout_s: float
-) -> list[Finding]:
+def diagnose_destination(destination: Destination, environment: Mapping[str, str], timeout_s: float) -> list[Finding]:
     """Tests all of a destination's addresses. If the leader is reachable, other failures become warnings.
 
     `environment` provides the proxy variables. `timeout_s` applies to each check.
@@ -136,15 +108,11 @@ def diagnose_destination(
     with ThreadPoolExecutor(MAX_TARGETS) as pool:
         address_probes = list(pool.map(probe_address, destination.addresses))
     if len(address_probes) == 1 and not _reaches_leader(address_probes):
-        address_probes += [
-            probe_address(*hint) for hint in _leader_hints(address_probes[0], destination)[:1]
-        ]
+        address_probes += [probe_address(*hint) for hint in _leader_hints(address_probes[0], destination)[:1]]
     if _reaches_leader(address_probes):
         return as_warnings(finding for probe in address_probes for finding in probe.findings())
     # Report first the address that passed the most checks.
-    address_probes.sort(
-        key=lambda probe: max(map(_route_rank, probe.route_probes), default=()), reverse=True
-    )
+    address_probes.sort(key=lambda probe: max(map(_route_rank, probe.route_probes), default=()), reverse=True)
     findings = [finding for probe in address_probes for finding in probe.findings()]
     if all(finding.outcome is not CheckOutcome.FAILED for finding in findings):
         fix = (
@@ -152,18 +120,14 @@ def diagnose_destination(
             "each replica's host"
         )
         message = "only standby replicas are reachable"
-        findings.append(
-            Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, fix, destination.name)
-        )
+        findings.append(Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, fix, destination.name))
     return findings
 
 
 def as_warnings(findings: Iterable[Finding]) -> list[Finding]:
     """Downgrades failures to warnings, for a destination that is not currently required."""
     return [
-        replace(finding, outcome=CheckOutcome.WARNING)
-        if finding.outcome is CheckOutcome.FAILED
-        else finding
+        replace(finding, outcome=CheckOutcome.WARNING) if finding.outcome is CheckOutcome.FAILED else finding
         for finding in findings
     ]
 
@@ -177,16 +141,10 @@ def check_link_role(response: Answer, fix: str) -> Finding:
         return Finding(CheckStep.ROLE, CheckOutcome.FAILED, response.link.rejection, fix)
     if response.HasField("standby"):
         leader = response.standby.leader_address or "unknown"
-        return Finding(
-            CheckStep.ROLE, CheckOutcome.UNTESTED, f"this is a standby; the leader is {leader}"
-        )
+        return Finding(CheckStep.ROLE, CheckOutcome.UNTESTED, f"this is a standby; the leader is {leader}")
     if not response.HasField("link"):
-        return Finding(
-            CheckStep.ROLE, CheckOutcome.UNTESTED, "this check is not available through a relay"
-        )
-    return Finding(
-        CheckStep.ROLE, CheckOutcome.OK, "the leader would accept a connection from this host"
-    )
+        return Finding(CheckStep.ROLE, CheckOutcome.UNTESTED, "this check is not available through a relay")
+    return Finding(CheckStep.ROLE, CheckOutcome.OK, "the leader would accept a connection from this host")
 
 
 def _route_rank(probe: RouteProbe) -> tuple[int, ...]:
@@ -202,9 +160,7 @@ def _route_rank(probe: RouteProbe) -> tuple[int, ...]:
 
 def _reaches_leader(address_probes: Sequence[AddressProbe]) -> bool:
     return any(
-        _route_rank(route_probe)[0]
-        for address_probe in address_probes
-        for route_probe in address_probe.route_probes
+        _route_rank(route_probe)[0] for address_probe in address_probes for route_probe in address_probe.route_probes
     )
 
 
@@ -221,19 +177,9 @@ def _leader_hints(address_probe: AddressProbe, destination: Destination) -> list
 
 def _as_warning(route_probe: RouteProbe) -> Finding:
     failure = route_probe.findings[-1]
-    return replace(
-        failure,
-        outcome=CheckOutcome.WARNING,
-        message=f"alternative route failed: {failure.message}",
-    )
+    return replace(failure, outcome=CheckOutcome.WARNING, message=f"alternative route failed: {failure.message}")
 
 
 def _report_no_direct_route(findings: Sequence[Finding]) -> Finding:
-    causes = "; ".join(
-        finding.message for finding in findings if finding.outcome is CheckOutcome.FAILED
-    )
-    return Finding(
-        CheckStep.ROUTE,
-        CheckOutcome.UNTESTED,
-        f"a proxy is required (direct connection failed: {causes})",
-    )
+    causes = "; ".join(finding.message for finding in findings if finding.outcome is CheckOutcome.FAILED)
+    return Finding(CheckStep.ROUTE, CheckOutcome.UNTESTED, f"a proxy is required (direct connection failed: {causes})")

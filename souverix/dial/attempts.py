@@ -28,12 +28,7 @@ T = TypeVar("T")
 Options = Sequence[tuple[str, Any]]
 
 #: OpenSSL error reasons that indicate a non-TLS response.
-_NOT_TLS_REASONS = {
-    "WRONG_VERSION_NUMBER",
-    "RECORD_LAYER_FAILURE",
-    "PACKET_LENGTH_TOO_LONG",
-    "HTTP_REQUEST",
-}
+_NOT_TLS_REASONS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 
 #: Failure cause for a server that responds without TLS.
 NO_TLS = "the server does not use TLS"
@@ -152,20 +147,14 @@ class ChannelAttempt:
         if self._tls is None:
             self.channel = api.insecure_channel(target, list(self._options.items()))
             return
-        self._options["grpc.ssl_target_name_override"] = (
-            anchor.server_name if anchor else self._name
-        )
+        self._options["grpc.ssl_target_name_override"] = anchor.server_name if anchor else self._name
         credentials = self._tls.channel_credentials(anchor.pem if anchor else "")
         # The explicit scheme prevents a host named "unix" from being parsed as a scheme.
-        self.channel = api.secure_channel(
-            f"dns:///{target}", credentials, list(self._options.items())
-        )
+        self.channel = api.secure_channel(f"dns:///{target}", credentials, list(self._options.items()))
 
     def _start_fetch(self, verifier: ServerVerifier) -> None:
         self.channel = None
-        self._fetch = _run_in_thread(
-            lambda: verifier.verify(_fetch_chain(self._route, CONNECT_TIMEOUT_S), self._name)
-        )
+        self._fetch = _run_in_thread(lambda: verifier.verify(_fetch_chain(self._route, CONNECT_TIMEOUT_S), self._name))
 
     def outcome(self, connect: bool = True) -> bool | None:
         """Returns whether the channel has connected, or None if it is still connecting.
@@ -195,9 +184,7 @@ class ChannelAttempt:
                 return describe_connect_error(fetch_error)
             return f"{UNTRUSTED_SERVER}{fetch_error}"
         try:
-            await maybe_await(
-                self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1)
-            )
+            await maybe_await(self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1))
         except grpc.RpcError as error:
             cause = _explain_cause(str(error.details()).rpartition("last error: ")[2])
             if self._tls is not None and CONNECTION_CLOSED.search(cause):
@@ -250,9 +237,7 @@ def describe_connect_error(error: BaseException | None) -> str:
     if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS_REASONS:
         return NO_TLS
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionResetError):
-        return (
-            "the server closed the connection (a relay does this when it cannot reach a controller)"
-        )
+        return "the server closed the connection (a relay does this when it cannot reach a controller)"
     return _explain_cause(getattr(error, "strerror", None) or str(error))
 
 

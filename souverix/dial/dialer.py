@@ -47,12 +47,7 @@ class Unreachable(grpc.aio.AioRpcError):
     def __init__(self, causes: Mapping[str, str], timed_out: bool) -> None:
         text = "; ".join(f"{route}: {cause}" for route, cause in causes.items())
         no_metadata = grpc.aio.Metadata()
-        super().__init__(
-            grpc.StatusCode.UNAVAILABLE,
-            no_metadata,
-            no_metadata,
-            text or "no address to connect to",
-        )
+        super().__init__(grpc.StatusCode.UNAVAILABLE, no_metadata, no_metadata, text or "no address to connect to")
         #: The failure cause for each route or host name.
         self.causes = causes
         #: True if an attempt was still in progress when the timeout expired.
@@ -105,11 +100,7 @@ class Dialer:
     """
 
     def __init__(
-        self,
-        options: Options = (),
-        *,
-        is_blocking: bool = False,
-        environment: Mapping[str, str] = os.environ,
+        self, options: Options = (), *, is_blocking: bool = False, environment: Mapping[str, str] = os.environ
     ) -> None:
         self._options = options
         self._is_blocking = is_blocking
@@ -128,9 +119,7 @@ class Dialer:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def open(
-        self, addresses: Sequence[str], tls: Tls | None, timeout_s: float = CONNECT_TIMEOUT_S
-    ) -> Connection:
+    async def open(self, addresses: Sequence[str], tls: Tls | None, timeout_s: float = CONNECT_TIMEOUT_S) -> Connection:
         """Connects to one of the HOST:PORT addresses. Raises `Unreachable`.
 
         Names are resolved on every call. Plaintext connections are for loopback only and never use a proxy.
@@ -142,9 +131,7 @@ class Dialer:
         route, attempt = await self._race(addresses, tls is not None, start, tls, timeout_s)
         return Connection(attempt, route, self._history.handshake_s)
 
-    async def reopen(
-        self, route: Route, tls: Tls | None, timeout_s: float = CONNECT_TIMEOUT_S
-    ) -> Connection:
+    async def reopen(self, route: Route, tls: Tls | None, timeout_s: float = CONNECT_TIMEOUT_S) -> Connection:
         """Opens a new connection over the route of an earlier connection. Raises `Unreachable`."""
         attempt = ChannelAttempt(route, tls, self._options, self._is_blocking)
         start_s = time.monotonic()
@@ -181,15 +168,12 @@ class Dialer:
         Returns True if this round has an untried route, in which case the caller should reconnect without backoff.
         """
         is_usable = is_usable_hint(leader_hint, route, self._uses_tls)
-        configured_routes = [
-            known_route for known_route in self._routes if not known_route.is_hinted
-        ]
+        configured_routes = [known_route for known_route in self._routes if not known_route.is_hinted]
         # An operator who lists several addresses has chosen how to reach each replica, for example through tunnels. In
         # that case, ignore hints that point elsewhere.
         if len({known_route.address for known_route in configured_routes}) > 1:
             is_usable &= any(
-                leader_hint in (known_route.address, known_route.target)
-                for known_route in configured_routes
+                leader_hint in (known_route.address, known_route.target) for known_route in configured_routes
             )
         usable_hint = leader_hint if is_usable else ""
         return self._history.record_rejection(route, usable_hint, self._routes)
@@ -199,10 +183,7 @@ class Dialer:
         self._history.record_disconnect(route)
 
     async def call_with_failover(
-        self,
-        addresses: Sequence[str],
-        tls: Tls | None,
-        call: Callable[[Connection], Awaitable[T]],
+        self, addresses: Sequence[str], tls: Tls | None, call: Callable[[Connection], Awaitable[T]]
     ) -> T:
         """Runs `call` against each server in turn until it succeeds. Raises the last `grpc.RpcError`."""
         while True:
@@ -241,33 +222,24 @@ class Dialer:
                 for route, (attempt, since_s, _) in list(running_attempts.items()):
                     outcome = attempt.outcome()
                     if outcome:
-                        self._record_winner(
-                            route, running_attempts, now_s - since_s, since_s >= start_s
-                        )
+                        self._record_winner(route, running_attempts, now_s - since_s, since_s >= start_s)
                         return route, attempt
-                    if outcome is False and not await attempt.retry(
-                        cause := await attempt.failure()
-                    ):
+                    if outcome is False and not await attempt.retry(cause := await attempt.failure()):
                         causes[str(route)] = cause
                         await running_attempts.pop(route).attempt.close()
                         race.record_failure(route)
                 # A slow DNS lookup delays the other addresses no longer than a hanging connection would.
                 if is_resolved or now_s > start_s + min(self._history.stagger_s, timeout_s / 4):
                     start_times = {
-                        route: pending_attempt.since_s
-                        for route, pending_attempt in running_attempts.items()
+                        route: pending_attempt.since_s for route, pending_attempt in running_attempts.items()
                     }
                     if (next_route := race.next_route(routes, start_times, now_s)) is not None:
-                        running_attempts[next_route] = _RunningAttempt(
-                            start_attempt(next_route), now_s, purpose
-                        )
+                        running_attempts[next_route] = _RunningAttempt(start_attempt(next_route), now_s, purpose)
                         continue
                     if is_resolved and not running_attempts:
                         raise Unreachable(causes, timed_out=False)
                 await self._pause(start_s)
-            unresolved_names = [
-                name for (name, _, _), lookup in lookups.items() if not lookup.done()
-            ]
+            unresolved_names = [name for (name, _, _), lookup in lookups.items() if not lookup.done()]
             for unresponsive_target in (*unresolved_names, *running_attempts):
                 causes[str(unresponsive_target)] = f"timed out after {timeout_s:g} s"
             raise Unreachable(causes, timed_out=True)
@@ -276,11 +248,7 @@ class Dialer:
                 await pending_attempt.attempt.close()
 
     def _record_winner(
-        self,
-        route: Route,
-        running: dict[Route, _RunningAttempt],
-        elapsed_s: float,
-        is_duration_accurate: bool,
+        self, route: Route, running: dict[Route, _RunningAttempt], elapsed_s: float, is_duration_accurate: bool
     ) -> None:
         """Removes the successful attempt from `running`, and saves slower attempts that started earlier for reuse."""
         for earlier_route in list(running):
@@ -289,13 +257,9 @@ class Dialer:
             self._overtaken_attempts[earlier_route] = running.pop(earlier_route)
             self._history.record_overtaken(earlier_route)
         del running[route]
-        self._history.record_success(
-            route, elapsed_s if is_duration_accurate else self._history.handshake_s
-        )
+        self._history.record_success(route, elapsed_s if is_duration_accurate else self._history.handshake_s)
 
-    async def _reuse_overtaken(
-        self, addresses: Sequence[str], purpose: object
-    ) -> dict[Route, _RunningAttempt]:
+    async def _reuse_overtaken(self, addresses: Sequence[str], purpose: object) -> dict[Route, _RunningAttempt]:
         """Returns the pending attempts from the previous connection race that may still succeed, and closes
         the rest.
         """
@@ -311,27 +275,20 @@ class Dialer:
         await self.close()
         return reusable_attempts
 
-    def _start_lookups(
-        self, addresses: Sequence[str]
-    ) -> dict[tuple[str, str, bool], Future[list[str]]]:
+    def _start_lookups(self, addresses: Sequence[str]) -> dict[tuple[str, str, bool], Future[list[str]]]:
         """Starts resolving the addresses and the leader hint. Keys are (name, configured address, `is_hinted`)."""
         names = [(address, address, False) for address in addresses]
         if (hint := self._history.hint) is not None:
             names.append((*hint, True))
         # Reuse lookups that are still in progress.
-        self._lookups = {
-            name: lookup for name, lookup in self._lookups.items() if not lookup.done()
-        }
+        self._lookups = {name: lookup for name, lookup in self._lookups.items() if not lookup.done()}
         for name, _, _ in names:
             if name not in self._lookups:
                 self._lookups[name] = resolve(name)
         return {key: self._lookups[key[0]] for key in names}
 
     def _collect_routes(
-        self,
-        lookups: Mapping[tuple[str, str, bool], Future[list[str]]],
-        uses_tls: bool,
-        causes: dict[str, str],
+        self, lookups: Mapping[tuple[str, str, bool], Future[list[str]]], uses_tls: bool, causes: dict[str, str]
     ) -> list[Route]:
         """Returns the routes known so far, and adds DNS and proxy errors to `causes`."""
         routes = []

@@ -15,16 +15,11 @@ from souverix.dial.routes import Route, is_usable_hint
 MAX_REPLICAS = 16
 
 
-def is_direct(
-    route: Route, known_addresses: Sequence[str], advertised_addresses: Sequence[str]
-) -> bool:
+def is_direct(route: Route, known_addresses: Sequence[str], advertised_addresses: Sequence[str]) -> bool:
     """Returns whether a route leads directly to a replica, at an advertised or previously learned
     address.
     """
-    return (
-        route.address in (*advertised_addresses, *known_addresses)
-        or route.target in advertised_addresses
-    )
+    return route.address in (*advertised_addresses, *known_addresses) or route.target in advertised_addresses
 
 
 def learn_addresses(
@@ -56,10 +51,5 @@ def learn_addresses(
         and not (address == route.target != route.address)
     ]
     return list(
-        dict.fromkeys(
-            [
-                *usable_addresses,
-                *(address for address in known_addresses if address == route.address),
-            ]
-        )
+        dict.fromkeys([*usable_addresses, *(address for address in known_addresses if address == route.address)])
     )

@@ -68,15 +68,11 @@ def find_proxy(address: str, environment: Mapping[str, str]) -> Proxy | None:
         host = None
     # An unescaped "/" or "#" in the password would cause the user name to be parsed as the host.
     if not host or url.scheme != "http" or "@" in url.path + url.query + url.fragment:
-        raise ProxyInvalid(
-            f"ignoring {variable}: expected the format http://[USER:PASSWORD@]HOST:PORT"
-        )
+        raise ProxyInvalid(f"ignoring {variable}: expected the format http://[USER:PASSWORD@]HOST:PORT")
     if url.username is None:
         return Proxy(join_host_port(host, port))
     credentials = f"{unquote(url.username)}:{unquote(url.password or '')}"
-    return Proxy(
-        join_host_port(host, port), f"Basic {base64.b64encode(credentials.encode()).decode()}"
-    )
+    return Proxy(join_host_port(host, port), f"Basic {base64.b64encode(credentials.encode()).decode()}")
 
 
 def httpx_options(url: str, environment: Mapping[str, str]) -> dict[str, Any]:
@@ -85,12 +81,8 @@ def httpx_options(url: str, environment: Mapping[str, str]) -> dict[str, Any]:
     httpx fails to create a client if any variable specifies a SOCKS proxy. Such variables are ignored, as they are for
     gRPC connections.
     """
-    without_socks = {
-        name: value for name, value in environment.items() if not value.lower().startswith("socks")
-    }
-    if not any(
-        name.lower().endswith("_proxy") for name in environment.keys() - without_socks.keys()
-    ):
+    without_socks = {name: value for name, value in environment.items() if not value.lower().startswith("socks")}
+    if not any(name.lower().endswith("_proxy") for name in environment.keys() - without_socks.keys()):
         return {}
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)

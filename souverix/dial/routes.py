@@ -36,9 +36,7 @@ MAX_TARGETS = 16
 #: Maximum number of routes and addresses in the history. Without a limit, DNS changes would grow it forever.
 MAX_HISTORY_ENTRIES = 256
 
-_LEADER_HINT_PATTERN = re.compile(
-    r"([A-Za-z0-9][A-Za-z0-9._-]{0,252}|\[[0-9A-Fa-f:.]{2,45}\]):([1-9][0-9]{0,4})"
-)
+_LEADER_HINT_PATTERN = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,252}|\[[0-9A-Fa-f:.]{2,45}\]):([1-9][0-9]{0,4})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +68,7 @@ def routes_to(address: str, targets: Sequence[str], is_hinted: bool = False) -> 
     for target in dict.fromkeys(targets):
         route = Route(address, target, None, is_hinted)
         by_transport.setdefault(route.transport, []).append(route)
-    interleaved_routes = itertools.chain.from_iterable(
-        itertools.zip_longest(*by_transport.values())
-    )
+    interleaved_routes = itertools.chain.from_iterable(itertools.zip_longest(*by_transport.values()))
     return list(filter(None, interleaved_routes))[:MAX_TARGETS]
 
 
@@ -88,11 +84,7 @@ def is_usable_hint(hint: str, standby_route: Route, uses_tls: bool) -> bool:
     ip = parse_ip(split_host_port(hint)[0])
     if ip is not None and ip.is_unspecified:
         return False
-    return (
-        _is_loopback(standby_route.target) and not standby_route.proxy
-        if _is_loopback(hint)
-        else uses_tls
-    )
+    return _is_loopback(standby_route.target) and not standby_route.proxy if _is_loopback(hint) else uses_tls
 
 
 def _is_loopback(address: str) -> bool:
@@ -154,11 +146,7 @@ class RouteHistory:
             )
 
         return sorted(
-            (
-                candidate
-                for candidate in routes
-                if not (candidate.is_hinted and candidate.target in configured_targets)
-            ),
+            (candidate for candidate in routes if not (candidate.is_hinted and candidate.target in configured_targets)),
             key=rank,
         )
 
@@ -169,9 +157,7 @@ class RouteHistory:
         Always false unless `running_route` uses the transport that last worked for the address.
         """
         return route.address == running_route.address and (
-            route.transport
-            != running_route.transport
-            == self._working_transports.get(running_route.address)
+            route.transport != running_route.transport == self._working_transports.get(running_route.address)
         )
 
     def record_success(self, route: Route, handshake_s: float) -> None:
@@ -210,8 +196,7 @@ class RouteHistory:
         self._record(self._rejections, route)
         self._routes_in_round.add(route)
         is_new_hint &= not any(
-            hint in (tried_route.address, tried_route.target)
-            for tried_route in self._routes_in_round
+            hint in (tried_route.address, tried_route.target) for tried_route in self._routes_in_round
         )
         has_untried_route = any(
             candidate not in self._routes_in_round and not self._is_detour(candidate)
@@ -285,8 +270,7 @@ class ConnectionRace:
         ]
         for route in candidates:
             if not any(
-                self._history.is_other_transport(route, active_route)
-                for active_route in routes_with_head_start
+                self._history.is_other_transport(route, active_route) for active_route in routes_with_head_start
             ):
                 if attempt_start_times and is_due:
                     self._stagger_s = min(2 * self._stagger_s, self._max_stagger_s)

@@ -41,9 +41,7 @@ class AuditPositions:
     def is_repeat(self, entry: AuditEntry) -> bool:
         """Returns whether an entry has already been exported."""
         position = self._positions.get(get_stream_name(entry), Position())
-        return (
-            entry.sequence <= position.sequence and entry.time.ToMilliseconds() <= position.time_ms
-        )
+        return entry.sequence <= position.sequence and entry.time.ToMilliseconds() <= position.time_ms
 
     def advance(self, entry: AuditEntry) -> tuple[Position, list[AuditStreamGap]]:
         """Records an entry that is not a repeat. Returns its stream's new position, and the gaps that it reveals."""
@@ -53,9 +51,7 @@ class AuditPositions:
         expected = previous.sequence + 1
         if entry.sequence != expected:
             last_sequence = entry.sequence - 1 if entry.sequence > expected else None
-            gaps.append(
-                AuditStreamGap(stream=stream, first_sequence=expected, last_sequence=last_sequence)
-            )
+            gaps.append(AuditStreamGap(stream=stream, first_sequence=expected, last_sequence=last_sequence))
         position = Position(entry.sequence, max(previous.time_ms, entry.time.ToMilliseconds()))
         self._positions[stream] = position
         return position, gaps

@@ -47,9 +47,7 @@ class EventEncoder:
         try:
             record = self._build_record(name, data, event_id)
         except (json_format.Error, ValueError) as error:
-            reason = (
-                f'it cannot be represented in JSON ({str(error)[:200]}); use format = "protobuf"'
-            )
+            reason = f'it cannot be represented in JSON ({str(error)[:200]}); use format = "protobuf"'
         else:
             if data is None or record.size_bytes <= self.max_record_bytes:
                 return record

@@ -76,9 +76,7 @@ class Exporter:
         ClientError, TrustError: If the controller credentials cannot be loaded.
     """
 
-    def __init__(
-        self, settings: ExportSettings, connect: Callable[[KafkaSection, str], KafkaConnection]
-    ) -> None:
+    def __init__(self, settings: ExportSettings, connect: Callable[[KafkaSection, str], KafkaConnection]) -> None:
         controller = settings.controller
         self._settings = settings
         self._context = Context(
@@ -100,9 +98,7 @@ class Exporter:
     async def check_controller(self) -> None:
         """Verifies that the controller serves the domain, and grants the auditor role. Raises `ClientError`."""
         async with AsyncClient(self._context, _log.debug) as client:
-            await client.call(
-                audit_pb2.ListAuditEntriesRequest(domain=self._settings.domain, page_size=1)
-            )
+            await client.call(audit_pb2.ListAuditEntriesRequest(domain=self._settings.domain, page_size=1))
             # The audit log can be listed for a domain that does not exist.
             await client.call(domain_pb2.GetDomainRequest(name=f"domains/{self._settings.domain}"))
 
@@ -187,16 +183,7 @@ class Exporter:
 
         async def run_feeds() -> None:
             checkpoints = await read_checkpoints(kafka, self.source)
-            session = Session(
-                self._settings,
-                self._context,
-                self.source,
-                metrics,
-                kafka,
-                outbox,
-                topics,
-                checkpoints,
-            )
+            session = Session(self._settings, self._context, self.source, metrics, kafka, outbox, topics, checkpoints)
             feeds = create_feeds(session)
             _log.info("exporting %s as instance %s", self.source, self._instance_id)
             await first_done(*(feed.run() for feed in feeds))

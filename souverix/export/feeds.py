@@ -248,9 +248,7 @@ class AuditFeed(Feed):
         _log.warning("audit: gap in stream %s: %s", gap.stream, problem)
 
 
-def check_partitions(
-    topic_prefix: str, topics: Mapping[Topic, TopicInfo], checkpoints: Mapping[str, Any]
-) -> None:
+def check_partitions(topic_prefix: str, topics: Mapping[Topic, TopicInfo], checkpoints: Mapping[str, Any]) -> None:
     """Raises `KafkaFailure` if partitions were added to a state topic since its checkpoint was written."""
     for topic, current in topics.items():
         old = checkpoints.get(topic, {}).get("layout")
@@ -272,7 +270,4 @@ def create_feeds(session: Session) -> list[Feed]:
         Topic.ROLLOUTS: rollout_pb2.WatchRolloutsRequest(),
         Topic.CONFLICTS: conflict_pb2.WatchConflictsRequest(include_resolved=True),
     }
-    return [
-        *(StateFeed(session, topic, request) for topic, request in requests.items()),
-        AuditFeed(session),
-    ]
+    return [*(StateFeed(session, topic, request) for topic, request in requests.items()), AuditFeed(session)]

@@ -105,9 +105,7 @@ def _read_setting_file(setting: str, file: Path) -> bytes:
     try:
         return file.read_bytes()
     except OSError as error:
-        raise OSError(
-            error.errno, f"cannot read kafka.{setting}: {error.strerror}", str(file)
-        ) from error
+        raise OSError(error.errno, f"cannot read kafka.{setting}: {error.strerror}", str(file)) from error
 
 
 class ConfluentConnection:
@@ -209,14 +207,10 @@ class ConfluentConnection:
     async def _describe_topic(self, topic: Topic) -> TopicInfo:
         name = self._names[topic]
         (description,) = await self._request(AdminClient.describe_topics, TopicCollection([name]))
-        (config,) = await self._request(
-            AdminClient.describe_configs, [ConfigResource(ResourceType.TOPIC, name)]
-        )
+        (config,) = await self._request(AdminClient.describe_configs, [ConfigResource(ResourceType.TOPIC, name)])
         policy, expected = config["cleanup.policy"].value, _TOPIC_CONFIGS[topic]["cleanup.policy"]
         if policy != expected:
-            raise KafkaFailure(
-                f"topic {name} has cleanup.policy={policy} and would lose records; set it to {expected}"
-            )
+            raise KafkaFailure(f"topic {name} has cleanup.policy={policy} and would lose records; set it to {expected}")
         limit_bytes = int(config["max.message.bytes"].value)
         if limit_bytes < MIN_MESSAGE_BYTES:
             raise KafkaFailure(
@@ -238,9 +232,7 @@ class ConfluentConnection:
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
 
-    async def _consume(
-        self, topic: Topic, prefix: bytes
-    ) -> AsyncGenerator[tuple[str, bytes | None], None]:
+    async def _consume(self, topic: Topic, prefix: bytes) -> AsyncGenerator[tuple[str, bytes | None], None]:
         name = self._names[topic]
         end_offsets = await self._fetch_end_offsets(topic)
         consumer = Consumer(
@@ -256,14 +248,10 @@ class ConfluentConnection:
         )
         thread = ThreadPoolExecutor(1, "kafka-consumer")
         try:
-            consumer.assign(
-                [TopicPartition(name, partition, OFFSET_BEGINNING) for partition in end_offsets]
-            )
+            consumer.assign([TopicPartition(name, partition, OFFSET_BEGINNING) for partition in end_offsets])
             progress_s = time.monotonic()
             while end_offsets:
-                messages: Any = await asyncio.wrap_future(
-                    thread.submit(consumer.consume, 1000, WAIT_STEP_S)
-                )
+                messages: Any = await asyncio.wrap_future(thread.submit(consumer.consume, 1000, WAIT_STEP_S))
                 for message in messages:
                     error, partition = message.error(), message.partition()
                     if error and error.code() != KafkaError._PARTITION_EOF:
@@ -293,16 +281,11 @@ class ConfluentConnection:
         the records that this exporter committed after that transaction began.
         """
         partitions = range((await self._describe_topic(topic)).partitions)
-        queries = {
-            TopicPartition(self._names[topic], partition): OffsetSpec.latest()
-            for partition in partitions
-        }
+        queries = {TopicPartition(self._names[topic], partition): OffsetSpec.latest() for partition in partitions}
         results = await self._request(
             AdminClient.list_offsets, queries, isolation_level=IsolationLevel.READ_UNCOMMITTED
         )
-        return {
-            partition: result.offset for partition, result in zip(partitions, results, strict=True)
-        }
+        return {partition: result.offset for partition, result in zip(partitions, results, strict=True)}
 
     async def _request(
         self, method: Callable[..., Mapping[Any, Future[Any]]], argument: object, **options: object
@@ -315,9 +298,7 @@ class ConfluentConnection:
         async with self._admin_lock:
             retries_left = REQUEST_RETRIES if self._has_connected else 0
             while True:
-                futures = method(
-                    self._admin, argument, request_timeout=REQUEST_TIMEOUT_S, **options
-                )
+                futures = method(self._admin, argument, request_timeout=REQUEST_TIMEOUT_S, **options)
                 while not all(future.done() for future in futures.values()):
                     self._admin.poll(0)  # Delivers connection errors to the callback.
                     await asyncio.sleep(0.01)
@@ -337,9 +318,7 @@ class ConfluentConnection:
         deadline_s = time.monotonic() + TRANSACTION_TIMEOUT_S
         while True:
             try:
-                return await asyncio.wrap_future(
-                    self._producer_thread.submit(operation, WAIT_STEP_S)
-                )
+                return await asyncio.wrap_future(self._producer_thread.submit(operation, WAIT_STEP_S))
             except KafkaException as error:
                 if not error.args[0].retriable() or time.monotonic() > deadline_s:
                     raise

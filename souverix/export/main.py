@@ -33,11 +33,7 @@ EXIT_CONFIG = 78
 EXIT_TEMPFAIL = 75
 
 _config_option = option(
-    "--config FILE",
-    "Path to the TOML configuration file.",
-    "path",
-    type=click.Path(path_type=Path),
-    required=True,
+    "--config FILE", "Path to the TOML configuration file.", "path", type=click.Path(path_type=Path), required=True
 )
 
 
@@ -64,9 +60,7 @@ def run(path: Path) -> None:
     """
     settings, exporter = _load(path)
     logging.Formatter.converter = time.gmtime
-    logging.basicConfig(
-        level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", datefmt="%FT%TZ"
-    )
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", datefmt="%FT%TZ")
     # Certificate checks are redirected from a standby to the leader, which the client would log every time.
     logging.getLogger("souverix.client").setLevel(logging.WARNING)
     try:

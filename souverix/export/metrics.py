@@ -25,9 +25,7 @@ ACTIVE = Metric(
     "{instance}",
     f"1 if this instance has committed a transaction in the last {ACTIVE_FOR_S:g} s, and 0 otherwise.",
 )
-RECORDS = Metric(
-    "souverix.export.records", "counter", "{record}", "Records committed to Kafka.", ("topic",)
-)
+RECORDS = Metric("souverix.export.records", "counter", "{record}", "Records committed to Kafka.", ("topic",))
 OMITTED_RECORDS = Metric(
     "souverix.export.omitted_records",
     "counter",

@@ -12,9 +12,7 @@ from souverix.settings.declaration import Rule, at_least, from_table, one_of
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.settings import TelemetrySettings
 
-_Addresses = Annotated[
-    tuple[Address, ...], Rule("1 to 16 addresses", lambda addresses: 0 < len(addresses) <= 16)
-]
+_Addresses = Annotated[tuple[Address, ...], Rule("1 to 16 addresses", lambda addresses: 0 < len(addresses) <= 16)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,10 +49,7 @@ class KafkaSection:
     #: The first part of every topic name and of the transactional ID.
     topic_prefix: Annotated[
         str,
-        Rule(
-            "1 to 100 letters, digits, dots, hyphens or underscores",
-            re.compile(r"[A-Za-z0-9._-]{1,100}").fullmatch,
-        ),
+        Rule("1 to 100 letters, digits, dots, hyphens or underscores", re.compile(r"[A-Za-z0-9._-]{1,100}").fullmatch),
     ] = "souverix"
     #: Number of partitions of the topics that the exporter creates. Existing topics are not changed.
     partitions: Annotated[int, at_least(1, 10_000)] = 12
@@ -78,9 +73,7 @@ class KafkaSection:
             raise ValueError("kafka.ca and kafka.certificate require kafka.tls = true")
         is_local = all(is_loopback(parse_host(broker)) for broker in self.brokers)
         if self.sasl and self.sasl.mechanism == "PLAIN" and not is_local:
-            raise ValueError(
-                "SASL PLAIN would send the password in plaintext; set kafka.tls = true, or use SCRAM"
-            )
+            raise ValueError("SASL PLAIN would send the password in plaintext; set kafka.tls = true, or use SCRAM")
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,9 +81,7 @@ class ExportSettings:
     """Configuration for `souverix-export`."""
 
     #: The ID of the domain to export. It is part of every key.
-    domain: Annotated[
-        str, Rule("a domain ID, such as region-a", re.compile(r"[a-z0-9][a-z0-9-]*").fullmatch)
-    ]
+    domain: Annotated[str, Rule("a domain ID, such as region-a", re.compile(r"[a-z0-9][a-z0-9-]*").fullmatch)]
     controller: ControllerSection
     kafka: KafkaSection
     #: Whether to export the domain's descendants too. Disable it if they have their own exporters.

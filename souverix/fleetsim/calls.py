@@ -60,9 +60,7 @@ class SharedConnections:
         """Opens a stream to one of the plan's next addresses."""
         slot = self._slots[next(self._counter) % len(self._slots)]
         tls = self._certificate.agent_tls() if self._certificate else None
-        call = DialledCall(
-            plan, slot.dialer, slot.connection(plan.next().addresses, tls), open_stream
-        )
+        call = DialledCall(plan, slot.dialer, slot.connection(plan.next().addresses, tls), open_stream)
         try:
             yield call
         finally:
@@ -161,12 +159,7 @@ class SimulatedRelay:
         certificate: AgentCertificate | None = None,
     ) -> None:
         self._upstream = Upstream(
-            relay,
-            f"simulated-{relay}",
-            DialPlan(controllers, random_source),
-            clock,
-            lambda: None,
-            certificate,
+            relay, f"simulated-{relay}", DialPlan(controllers, random_source), clock, lambda: None, certificate
         )
 
     async def run(self, stop: asyncio.Event) -> None:

@@ -55,11 +55,7 @@ SCENARIOS: Mapping[str, Scenario] = {
     "upgrades": Scenario("nodes upgrade to their desired versions", upgrades=True),
     "unruly": Scenario("a tenth of the nodes violate the protocol", unruly_share=0.1),
     "mixed": Scenario(
-        "a mix of all other scenarios",
-        outage_share=0.2,
-        slow_share=0.1,
-        unruly_share=0.03,
-        upgrades=True,
+        "a mix of all other scenarios", outage_share=0.2, slow_share=0.1, unruly_share=0.03, upgrades=True
     ),
 }
 
@@ -99,11 +95,7 @@ class FaultProfile:
             return None
         if elapsed_s < self.outage_offset_s:
             return self.outage_offset_s
-        return (
-            elapsed_s
-            + self.outage_period_s
-            - (elapsed_s - self.outage_offset_s) % self.outage_period_s
-        )
+        return elapsed_s + self.outage_period_s - (elapsed_s - self.outage_offset_s) % self.outage_period_s
 
 
 def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:

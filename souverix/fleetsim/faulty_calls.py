@@ -45,11 +45,7 @@ class FaultyCall:
     """A stream with one node's faults. `age_s` returns how long the fleet has been running."""
 
     def __init__(
-        self,
-        inner: LinkCall,
-        faults: FaultProfile,
-        counters: FleetCounters,
-        age_s: Callable[[], float],
+        self, inner: LinkCall, faults: FaultProfile, counters: FleetCounters, age_s: Callable[[], float]
     ) -> None:
         self._inner = inner
         self._faults = faults
@@ -63,9 +59,7 @@ class FaultyCall:
         """Returns the next frame after the configured delay, or EOF when an outage starts."""
         outage_start_s = self._faults.next_outage_s(self._age_s())
         try:
-            async with asyncio.timeout(
-                None if outage_start_s is None else outage_start_s - self._age_s()
-            ):
+            async with asyncio.timeout(None if outage_start_s is None else outage_start_s - self._age_s()):
                 frame = await self._inner.read()
         except TimeoutError:
             self.cancel()
@@ -117,9 +111,7 @@ class FaultyCall:
                 self._counters.violations += 1
                 await self._inner.write(_build_invalid_frame(self._sent_frames))
 
-    async def _write_out_of_order(
-        self, request: nodelink_pb2.ConnectRequest, kind: str | None
-    ) -> None:
+    async def _write_out_of_order(self, request: nodelink_pb2.ConnectRequest, kind: str | None) -> None:
         delayed_request, self._delayed_request = self._delayed_request, None
         if kind == "report" and delayed_request is None:
             self._delayed_request = nodelink_pb2.ConnectRequest()
@@ -142,9 +134,7 @@ class FaultyCall:
         self._inner.cancel()
 
 
-def with_faults(
-    dialler: Dialler, faults: FaultProfile, counters: FleetCounters, age_s: Callable[[], float]
-) -> Dialler:
+def with_faults(dialler: Dialler, faults: FaultProfile, counters: FleetCounters, age_s: Callable[[], float]) -> Dialler:
     """Wraps a dialler to inject `faults` into its streams. During an outage, connection attempts fail."""
 
     @asynccontextmanager

@@ -180,10 +180,7 @@ class Fleet:
                 if node_index % STARTS_PER_S == 0:
                     await asyncio.sleep(0)
             if (spec := self._settings.registered_spec) is not None:
-                specs = {
-                    node: simulated_node.build_spec(spec)
-                    for node, simulated_node in self._nodes.items()
-                }
+                specs = {node: simulated_node.build_spec(spec) for node, simulated_node in self._nodes.items()}
                 await register(self._settings.shared.controllers, specs, self._log, self._tls())
             self._start_s = self._now_s()
             await self._run_agents(stop)
@@ -236,13 +233,7 @@ class Fleet:
                 await connections.close()
             return
         relays = [
-            SimulatedRelay(
-                name,
-                controllers,
-                Clock(),
-                SystemRandom().random,
-                self._load_relay_certificate(name),
-            )
+            SimulatedRelay(name, controllers, Clock(), SystemRandom().random, self._load_relay_certificate(name))
             for name in relay_names(self._settings.nodes, self._settings.relays)
         ]
         stop_relays = asyncio.Event()
@@ -266,9 +257,7 @@ class Fleet:
             nodes = frozenset(self._nodes)
             controllers = self._settings.shared.controllers
             component = self._settings.shared.component_type or DEFAULT_COMPONENT
-            await follow_versions(
-                controllers, start_upgrade, nodes, component, self._log, self._tls
-            )
+            await follow_versions(controllers, start_upgrade, nodes, component, self._log, self._tls)
 
     async def _upgrade(self, node: str, version: str, stop: asyncio.Event) -> None:
         try:
@@ -283,16 +272,12 @@ class Fleet:
             previous_heartbeats, since_s = self._counters.heartbeats, self._now_s()
             await wait_for_any(stop, timeout_s=PROGRESS_INTERVAL_S)
             elapsed_s = max(self._now_s() - since_s, 1e-3)
-            self._settings.echo(
-                self._format_progress((self._counters.heartbeats - previous_heartbeats) / elapsed_s)
-            )
+            self._settings.echo(self._format_progress((self._counters.heartbeats - previous_heartbeats) / elapsed_s))
 
     def _format_progress(self, heartbeats_per_s: float) -> str:
         counters = self._counters
         age_s = self._age_s()
-        offline_count = sum(
-            node.faults.outage_end_s(age_s) is not None for node in self._nodes.values()
-        )
+        offline_count = sum(node.faults.outage_end_s(age_s) is not None for node in self._nodes.values())
         parts = [
             datetime.now(UTC).strftime("%H:%M:%S"),
             f"connected {counters.linked}/{len(self._nodes)}",

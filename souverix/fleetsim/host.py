@@ -27,16 +27,7 @@ _MODELS = (
     ("Sample Networks", "Gateway G2", "Sample Arm N2", 16, 32, 512),
     ("Sample Networks", "Rack R1", "Sample Xeon S1", 32, 128, 1024),
 )
-_DEBIAN_PACKAGES = (
-    "base-files",
-    "bash",
-    "chrony",
-    "coreutils",
-    "libc6",
-    "nftables",
-    "openssl",
-    "systemd",
-)
+_DEBIAN_PACKAGES = ("base-files", "bash", "chrony", "coreutils", "libc6", "nftables", "openssl", "systemd")
 _PYTHON_PACKAGES = ("cryptography", "grpcio", "protobuf", "souverix-control-plane")
 
 
@@ -71,9 +62,7 @@ class SyntheticHost:
                     available_bytes=int(storage_gib * GIB * self._free_part),
                 )
             ],
-            os=observation_pb2.OperatingSystem(
-                id="debian", name="Debian GNU/Linux", version="12 (bookworm)"
-            ),
+            os=observation_pb2.OperatingSystem(id="debian", name="Debian GNU/Linux", version="12 (bookworm)"),
             kernel="Linux 6.1.0-simulated",
             architecture="aarch64" if "Arm" in cpu else "x86_64",
             hostname=self._node,
@@ -95,9 +84,7 @@ class SyntheticHost:
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
         """Returns the host's hardware identity."""
         manufacturer, model = self._model[:2]
-        return supply_chain_pb2.HardwareIdentity(
-            manufacturer=manufacturer, model=model, serial=self._serial
-        )
+        return supply_chain_pb2.HardwareIdentity(manufacturer=manufacturer, model=model, serial=self._serial)
 
     def registers(self) -> list[Register]:
         """Returns the image measurements. Nodes with the same package set have the same software measurements."""
@@ -105,13 +92,7 @@ class SyntheticHost:
         return [
             *(
                 Register(name, (measure_text(name, f"{image} {name}"),))
-                for name in (
-                    "agent.program",
-                    "agent.runtime",
-                    "kernel",
-                    "kernel.cmdline",
-                    "os.release",
-                )
+                for name in ("agent.program", "agent.runtime", "kernel", "kernel.cmdline", "os.release")
             ),
             Register("boot.id", (measure_text("boot_id", f"{self._node} {self._boot_s}"),)),
             Register("firmware", (measure_text("bios_version", self._model[1]),)),

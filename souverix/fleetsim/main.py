@@ -32,17 +32,9 @@ MAX_NODES_FOR_INFO_LOGS = 100
 """Fleets with more nodes than this log only errors, to keep the output readable."""
 
 
-@click.command(
-    cls=StrictCommand,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-)
+@click.command(cls=StrictCommand, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.option(
-    "--nodes",
-    "--count",
-    "count",
-    type=click.IntRange(1, MAX_NODES),
-    required=True,
-    help="Number of nodes to simulate.",
+    "--nodes", "--count", "count", type=click.IntRange(1, MAX_NODES), required=True, help="Number of nodes to simulate."
 )
 @click.option("--prefix", default="sim-", show_default=True, help="Node ID prefix.")
 @click.option(
@@ -59,14 +51,8 @@ MAX_NODES_FOR_INFO_LOGS = 100
     show_default=True,
     help="Fault scenario; see the list above.",
 )
-@click.option(
-    "--relays",
-    type=click.IntRange(1, MAX_RELAYS),
-    help="Connect through this many simulated relays.",
-)
-@click.option(
-    "--streams", is_flag=True, help="Give each node its own stream to the controller (the default)."
-)
+@click.option("--relays", type=click.IntRange(1, MAX_RELAYS), help="Connect through this many simulated relays.")
+@click.option("--streams", is_flag=True, help="Give each node its own stream to the controller (the default).")
 @click.option(
     "--register",
     "registers",
@@ -74,11 +60,7 @@ MAX_NODES_FOR_INFO_LOGS = 100
     help="Register the nodes through the API before starting them. Useful if enrollment is slow or disabled.",
 )
 @click.option(
-    "--tag",
-    "tags",
-    metavar="TAG",
-    multiple=True,
-    help="Tag to set on all nodes. Requires --register. Repeatable.",
+    "--tag", "tags", metavar="TAG", multiple=True, help="Tag to set on all nodes. Requires --register. Repeatable."
 )
 @click.option(
     "--label",
@@ -147,15 +129,11 @@ def main(
         settings = load_settings(config, options, "controllers")
         if (settings.tls is None) != (ca_dir is None):
             raise SettingsInvalid(
-                "--tls and --ca-dir must be used together, because each simulated node needs its own "
-                "certificate"
+                "--tls and --ca-dir must be used together, because each simulated node needs its own certificate"
             )
         nodes = node_names(prefix, count)
         spec = node_pb2.NodeSpec(
-            kind=node_pb2.NODE_KIND_EDGE,
-            component_type=settings.component_type,
-            tags=tags,
-            labels=labels,
+            kind=node_pb2.NODE_KIND_EDGE, component_type=settings.component_type, tags=tags, labels=labels
         )
         fleet = FleetSettings(
             shared=replace(settings, node=parse_settings(node=nodes[0]).node),

@@ -37,10 +37,7 @@ class RegistrationFailed(OperatorActionRequired):
 
 
 async def register(
-    controllers: Sequence[str],
-    specs: Mapping[str, node_pb2.NodeSpec],
-    log: EventLog,
-    tls: ClientTls | None = None,
+    controllers: Sequence[str], specs: Mapping[str, node_pb2.NodeSpec], log: EventLog, tls: ClientTls | None = None
 ) -> None:
     """Creates any nodes that do not exist yet. Raises RegistrationFailed.
 
@@ -56,9 +53,7 @@ async def register(
         stub = node_pb2_grpc.NodeServiceStub(connection.channel)
         for offset in range(0, len(items), BATCH_ITEMS):
             request = node_pb2.BatchCreateNodesRequest(items=items[offset : offset + BATCH_ITEMS])
-            reply = await stub.BatchCreateNodes(
-                request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL
-            )
+            reply = await stub.BatchCreateNodes(request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)
             for result in reply.results:
                 if result.status.code not in (code_pb2.OK, code_pb2.ALREADY_EXISTS):
                     raise RegistrationFailed(f"{result.name}: {result.status.message}")

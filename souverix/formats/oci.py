@@ -21,10 +21,7 @@ MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 
 INDEX_TYPES = (INDEX, "application/vnd.docker.distribution.manifest.list.v2+json")
 MANIFEST_TYPES = (MANIFEST, "application/vnd.docker.distribution.manifest.v2+json")
-CONFIG_TYPES = (
-    "application/vnd.oci.image.config.v1+json",
-    "application/vnd.docker.container.image.v1+json",
-)
+CONFIG_TYPES = ("application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json")
 
 #: Maximum size of an index, manifest or configuration. Registries apply the same limit to manifests.
 MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
@@ -184,21 +181,16 @@ def _read_index_entry(index: Descriptor, entry: Descriptor, read: ReadBlob) -> I
     # Image configurations often omit the variant.
     if image.architecture.partition("/")[0] != entry.architecture.partition("/")[0]:
         raise InvalidImage(
-            f"the index lists {entry.digest} as {entry.architecture}, but the image is built for "
-            f"{image.architecture}"
+            f"the index lists {entry.digest} as {entry.architecture}, but the image is built for {image.architecture}"
         )
     return replace(image, architecture=entry.architecture)
 
 
-def _build_image(
-    index: Descriptor | None, descriptor: Descriptor, manifest: Manifest, read: ReadBlob
-) -> Image:
+def _build_image(index: Descriptor | None, descriptor: Descriptor, manifest: Manifest, read: ReadBlob) -> Image:
     if manifest.config.media_type not in CONFIG_TYPES:
         kind = manifest.artifact_type or manifest.config.media_type
         raise InvalidImage(f"{descriptor.digest} is not a container image (type {kind[:100]!r})")
-    architecture = _parse_architecture(
-        _parse_json_object(_read_by_descriptor(manifest.config, read))
-    )
+    architecture = _parse_architecture(_parse_json_object(_read_by_descriptor(manifest.config, read)))
     if not architecture:
         raise InvalidImage(f"{descriptor.digest} is not a Linux image")
     return Image(architecture, index, descriptor, manifest.config, manifest.layers)
@@ -216,9 +208,7 @@ def _read_verified_blob(digest: str, read: ReadBlob) -> bytes:
 def _read_by_descriptor(descriptor: Descriptor, read: ReadBlob) -> bytes:
     data = _read_verified_blob(descriptor.digest, read)
     if len(data) != descriptor.size_bytes:
-        raise InvalidImage(
-            f"blob {descriptor.digest} has {len(data)} bytes, expected {descriptor.size_bytes}"
-        )
+        raise InvalidImage(f"blob {descriptor.digest} has {len(data)} bytes, expected {descriptor.size_bytes}")
     return data
 
 

@@ -57,9 +57,7 @@ def parse_grant(response: bytes) -> join_pb2.ChildGrant:
     raise JoinRejected("the join response is corrupt or was not signed by the parent's CA")
 
 
-async def request_child_grant(
-    token: Token, request: join_pb2.JoinControllerRequest, wait_s: float
-) -> bytes:
+async def request_child_grant(token: Token, request: join_pb2.JoinControllerRequest, wait_s: float) -> bytes:
     """Sends a join request to the parent and returns the serialized response. Raises `JoinRejected`,
     `JoinUnavailable`.
     """
@@ -82,14 +80,10 @@ def read_request(file: IO[str]) -> tuple[Token, JoinRequest]:
     try:
         if (token := find_token(token_line)) is not None:
             is_replica = token.details.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA
-            request = (
-                join_pb2.JoinReplicaRequest() if is_replica else join_pb2.JoinControllerRequest()
-            )
+            request = join_pb2.JoinReplicaRequest() if is_replica else join_pb2.JoinControllerRequest()
             request.ParseFromString(base64.b64decode(request_line))
             if request.token == token.secret:
                 return token, request
     except (ValueError, DecodeError):
         pass
-    raise JoinRejected(
-        "invalid join request file; create one with `souverix-controller join --request-out`"
-    )
+    raise JoinRejected("invalid join request file; create one with `souverix-controller join --request-out`")

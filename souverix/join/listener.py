@@ -30,13 +30,7 @@ from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.token import Token
 from souverix.trust.anchors import build_anchor
 from souverix.trust.ca_pins import CaPins, CaRef
-from souverix.trust.certificates import (
-    fingerprint,
-    get_dns_names,
-    parse_der,
-    to_pem,
-    verify_chain,
-)
+from souverix.trust.certificates import fingerprint, get_dns_names, parse_der, to_pem, verify_chain
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind
@@ -51,23 +45,14 @@ RETRY_INTERVAL_S = 2.0
 SLOW_RESPONSE_NOTICE_S = 5.0
 """Seconds without a response after which a progress message is printed."""
 
-_WRONG_PORT = (
-    "this address is not an enrollment listener; use the controller's listen.enrollment_address"
-)
+_WRONG_PORT = "this address is not an enrollment listener; use the controller's listen.enrollment_address"
 
 CALL_TIMEOUT_S = 120.0
 """RPC timeout, long enough for a controller commit over a slow link."""
 
-OPTIONS = (
-    ("grpc.max_receive_message_length", 256 * 1024),
-    ("grpc.max_send_message_length", 256 * 1024),
-)
+OPTIONS = (("grpc.max_receive_message_length", 256 * 1024), ("grpc.max_send_message_length", 256 * 1024))
 
-_RETRYABLE_CODES = (
-    grpc.StatusCode.UNAVAILABLE,
-    grpc.StatusCode.DEADLINE_EXCEEDED,
-    grpc.StatusCode.RESOURCE_EXHAUSTED,
-)
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 """Status codes after which a retry, or another address, may help."""
 
 
@@ -107,13 +92,9 @@ class PinnedRoots:
             *offered_roots,
             *(parse_der(succession.previous) for succession in successions[-MAX_SUCCESSIONS:]),
         )
-        pinned_roots = self.roots or [
-            root for root in known_roots if fingerprint(root) == self.fingerprint
-        ]
+        pinned_roots = self.roots or [root for root in known_roots if fingerprint(root) == self.fingerprint]
         successor_roots = find_reachable_roots(pinned_roots, successions)
-        trusted_roots = (
-            tuple(root for root in offered_roots if root in successor_roots) or self.roots
-        )
+        trusted_roots = tuple(root for root in offered_roots if root in successor_roots) or self.roots
         if not trusted_roots:
             offered_fingerprints = ", ".join(fingerprint(root) for root in offered_roots) or "none"
             raise JoinRejected(
@@ -175,9 +156,7 @@ async def call_controller(
                 raise failure or JoinUnavailable(str(error)) from error
             controller = None
             try:
-                controller = await _verify_controller(
-                    route, server_certificate, domain, pinned_roots, now()
-                )
+                controller = await _verify_controller(route, server_certificate, domain, pinned_roots, now())
                 async with _open_stub(route, controller.tls) as stub:
                     return await call(controller, stub)
             except (JoinRejected, JoinUnavailable) as error:
@@ -189,14 +168,11 @@ async def call_controller(
                 failure = error
 
 
-async def call_token_issuer(
-    token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
-) -> T:
+async def call_token_issuer(token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float) -> T:
     """Like `call_controller`, but calls the controller that issued `token` and retries for `wait_s` seconds."""
     addresses, pinned_roots = token.details.enrollment_addresses, PinnedRoots.from_token(token)
     return await retry_until_available(
-        time.monotonic() + wait_s,
-        lambda: call_controller(addresses, token.domain, pinned_roots, call),
+        time.monotonic() + wait_s, lambda: call_controller(addresses, token.domain, pinned_roots, call)
     )
 
 
@@ -209,16 +185,10 @@ async def _verify_controller(
     try:
         server_certificate = parse_der(certificate)
         # No root CA is available yet, so trust only the presented certificate. Its chain is fetched and verified next.
-        leaf_tls = ClientTls(
-            to_pem([server_certificate]), next(iter(get_dns_names(server_certificate)), None)
-        )
+        leaf_tls = ClientTls(to_pem([server_certificate]), next(iter(get_dns_names(server_certificate)), None))
         async with _open_stub(route, leaf_tls) as stub:
-            reply = await call_join_method(
-                route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest()
-            )
-        roots = pinned_roots.select_trusted(
-            [parse_der(root) for root in reply.roots], reply.successions
-        )
+            reply = await call_join_method(route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+        roots = pinned_roots.select_trusted([parse_der(root) for root in reply.roots], reply.successions)
         chain = verify_chain([parse_der(der) for der in reply.certificates], roots, now)
     except TrustError as error:
         raise JoinRejected(f"failed to verify the certificate of {route}: {error}") from error
@@ -303,12 +273,8 @@ async def _open_stub(route: Route, tls: ClientTls) -> Any:
         connection = await Dialer(OPTIONS).reopen(route, tls)
     except Unreachable as error:
         # The server just completed a TLS handshake, so a closed connection suggests that it requires mTLS.
-        advice = (
-            f"; if the error persists, the server requires a client certificate, so {_WRONG_PORT}"
-        )
-        raise JoinUnavailable(
-            f"{error}{advice if CONNECTION_CLOSED.search(str(error)) else ''}"
-        ) from error
+        advice = f"; if the error persists, the server requires a client certificate, so {_WRONG_PORT}"
+        raise JoinUnavailable(f"{error}{advice if CONNECTION_CLOSED.search(str(error)) else ''}") from error
     async with connection:
         yield join_pb2_grpc.JoinServiceStub(connection.channel)
 
@@ -322,14 +288,10 @@ async def call_join_method(route: Route, method: Any, request: Message) -> Any:
         raise to_join_error(route, error, f"; {_WRONG_PORT}" if is_first_call else "") from error
 
 
-def to_join_error(
-    route: Route, error: grpc.aio.AioRpcError, advice: str = ""
-) -> JoinRejected | JoinUnavailable:
+def to_join_error(route: Route, error: grpc.aio.AioRpcError, advice: str = "") -> JoinRejected | JoinUnavailable:
     """Converts an RPC error to a join error. `advice` is appended if the error is not retryable."""
     text = f"{route}: {format_rpc_error(error)}"
-    return (
-        JoinUnavailable(text) if error.code() in _RETRYABLE_CODES else JoinRejected(text + advice)
-    )
+    return JoinUnavailable(text) if error.code() in _RETRYABLE_CODES else JoinRejected(text + advice)
 
 
 def format_rpc_error(error: grpc.aio.AioRpcError) -> str:
@@ -354,13 +316,9 @@ async def retry_until_available(deadline_s: float, call: Callable[[], Awaitable[
             printed_causes.append(cause)
             click.echo(f"{cause}; still trying", err=True)
 
-    slow_message = (
-        f"no response after {SLOW_RESPONSE_NOTICE_S:g} s (slow link, firewall or wrong address)"
-    )
+    slow_message = f"no response after {SLOW_RESPONSE_NOTICE_S:g} s (slow link, firewall or wrong address)"
     while True:
-        timer = asyncio.get_running_loop().call_later(
-            SLOW_RESPONSE_NOTICE_S, print_once, slow_message
-        )
+        timer = asyncio.get_running_loop().call_later(SLOW_RESPONSE_NOTICE_S, print_once, slow_message)
         try:
             return await call()
         except JoinUnavailable as error:

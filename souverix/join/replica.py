@@ -9,12 +9,7 @@ import grpc.aio
 
 from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinUnavailable
-from souverix.join.listener import (
-    CALL_TIMEOUT_S,
-    VerifiedController,
-    call_token_issuer,
-    to_join_error,
-)
+from souverix.join.listener import CALL_TIMEOUT_S, VerifiedController, call_token_issuer, to_join_error
 from souverix.join.token import Token
 
 
@@ -43,9 +38,7 @@ async def download_replica_backup(
         except grpc.aio.AioRpcError as error:
             raise to_join_error(verified_controller.route, error) from error
         except TimeoutError as error:
-            raise JoinUnavailable(
-                f"{verified_controller.route}: the backup download stalled"
-            ) from error
+            raise JoinUnavailable(f"{verified_controller.route}: the backup download stalled") from error
         output.flush()
 
     await call_token_issuer(token, download, wait_s)

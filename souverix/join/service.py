@@ -28,14 +28,7 @@ def start_service(unit: str, settings: Path, *, restart: bool = False) -> bool:
     if not is_systemd_managed(settings):
         return False
     for verb in ("enable", "restart" if restart else "start"):
-        result = subprocess.run(
-            ["systemctl", verb, unit],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        result = subprocess.run(["systemctl", verb, unit], capture_output=True, text=True, check=False)
         if result.returncode:
-            raise JoinRejected(
-                f"wrote {settings}, but `systemctl {verb} {unit}` failed: {result.stderr.strip()}"
-            )
+            raise JoinRejected(f"wrote {settings}, but `systemctl {verb} {unit}` failed: {result.stderr.strip()}")
     return True

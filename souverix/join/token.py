@@ -70,9 +70,7 @@ class Token:
         """Raises `JoinRejected` unless the token is of one of these kinds."""
         if self.details.kind not in kinds:
             command = COMMANDS.get(self.details.kind)
-            advice = (
-                f"use it with `{command}`" if command else "it requires a newer version of Souverix"
-            )
+            advice = f"use it with `{command}`" if command else "it requires a newer version of Souverix"
             raise JoinRejected(f"wrong token type for this command; {advice}")
 
 
@@ -81,9 +79,7 @@ def find_token(text: str) -> Token | None:
     match = next(filter(None, map(_TOKEN.fullmatch, text.split())), None)
     if match is None:
         return None
-    corrupt_error = JoinRejected(
-        "the token is truncated or corrupt; check that it was copied completely"
-    )
+    corrupt_error = JoinRejected("the token is truncated or corrupt; check that it was copied completely")
     try:
         details = join_pb2.JoinTokenDetails.FromString(base64.urlsafe_b64decode(match[2] + "=="))
     except (ValueError, DecodeError) as error:

@@ -42,9 +42,7 @@ def read_archive(file: IO[bytes]) -> ReleaseFiles | None:
     except (tarfile.TarError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise ValueError(f"the archive is corrupt: {error}") from error
     if missing_templates := sorted({*sources.values()} - {*texts}):
-        raise ValueError(
-            f"{MANIFEST_FILE}: the template {missing_templates[0]} is not in the archive"
-        )
+        raise ValueError(f"{MANIFEST_FILE}: the template {missing_templates[0]} is not in the archive")
     templates = {path: texts[source] for path, source in sources.items()}
     return ReleaseFiles(manifest=manifest, templates=templates)
 

@@ -28,8 +28,7 @@ _Account = Annotated[str, Rule("a name or a numeric ID", re.compile(_NAME).fullm
 _Mode = Annotated[
     str,
     Rule(
-        'a mode such as "0640" that is neither executable nor world-writable',
-        re.compile(r"0?[46][046][04]").fullmatch,
+        'a mode such as "0640" that is neither executable nor world-writable', re.compile(r"0?[46][046][04]").fullmatch
     ),
 ]
 
@@ -66,9 +65,7 @@ class Manifest:
     #: Glob patterns of the paths for which a policy may provide a template.
     policy_files: Annotated[tuple[str, ...], max_entries(MAX_FILES)] = ()
     #: Keyed by path, relative to the component's configuration directory.
-    files: Annotated[dict[_Path, FileDeclaration], max_entries(MAX_FILES)] = field(
-        default_factory=dict
-    )
+    files: Annotated[dict[_Path, FileDeclaration], max_entries(MAX_FILES)] = field(default_factory=dict)
 
 
 def parse_manifest(text: str) -> Manifest:
@@ -98,27 +95,20 @@ def split_configuration(configuration: Mapping[str, Any]) -> tuple[dict[str, str
 
 
 def merge_templates(
-    release_templates: Mapping[str, str],
-    policy_templates: Mapping[str, str],
-    allowed_patterns: Sequence[str] | None,
+    release_templates: Mapping[str, str], policy_templates: Mapping[str, str], allowed_patterns: Sequence[str] | None
 ) -> dict[str, str]:
     """Returns all of a component's templates by path. Policy templates take precedence. Raises ValueError.
 
     `allowed_patterns` contains the `policy_files` patterns, or is None if the policy may provide any file.
     """
     for path in policy_templates:
-        if allowed_patterns is not None and not any(
-            _matches(path, pattern) for pattern in allowed_patterns
-        ):
+        if allowed_patterns is not None and not any(_matches(path, pattern) for pattern in allowed_patterns):
             raise ValueError(
-                f"policies are not allowed to set file {path}; add it to policy_files in the release "
-                "or on the node"
+                f"policies are not allowed to set file {path}; add it to policy_files in the release or on the node"
             )
     templates = {**release_templates, **policy_templates}
     if len(templates) > MAX_FILES:
-        raise ValueError(
-            f"too many configuration files ({len(templates)}, limit {MAX_FILES} per component)"
-        )
+        raise ValueError(f"too many configuration files ({len(templates)}, limit {MAX_FILES} per component)")
     for path in templates:
         if path.rpartition("/")[2] == MANIFEST_FILE:
             raise ValueError(f"{path}: this file name is reserved for the release manifest")
@@ -129,6 +119,4 @@ def merge_templates(
 
 def _matches(path: str, pattern: str) -> bool:
     path_segments, pattern_segments = path.split("/"), pattern.split("/")
-    return len(path_segments) == len(pattern_segments) and all(
-        map(fnmatchcase, path_segments, pattern_segments)
-    )
+    return len(path_segments) == len(pattern_segments) and all(map(fnmatchcase, path_segments, pattern_segments))

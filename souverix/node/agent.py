@@ -151,9 +151,7 @@ class Agent:
         )
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
-        self._components = Components(
-            state_dir, settings.components, settings.applications.updaters
-        )
+        self._components = Components(state_dir, settings.components, settings.applications.updaters)
         self._successions = OfferedSuccessions(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
         self._reporter = Reporter(
@@ -195,12 +193,8 @@ class Agent:
         )
         self._prefetcher = Prefetcher(self._components, self._fetch, self._is_working)
         fetch_now = self._prefetcher.fetch_now
-        sent_secrets = ReceivedSecrets(
-            configuration, self._components, credentials, settings.secrets_directory
-        )
-        self._applier = Applier(
-            self._reporter, self._components, fetch_now, self._is_linked, sent_secrets
-        )
+        sent_secrets = ReceivedSecrets(configuration, self._components, credentials, settings.secrets_directory)
+        self._applier = Applier(self._reporter, self._components, fetch_now, self._is_linked, sent_secrets)
         hooks = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, hooks, scripts, logs, self._restart)
@@ -218,9 +212,7 @@ class Agent:
     def _is_working(self) -> bool:
         """Returns whether a command, update, attestation or report is in progress."""
         workers = (self._applier, self._attestations, self._reporter)
-        is_busy = self._ledger.count_unfinished() > 0 or any(
-            worker.is_working for worker in workers
-        )
+        is_busy = self._ledger.count_unfinished() > 0 or any(worker.is_working for worker in workers)
         return is_busy or self._components.is_updating()
 
     def _has_unacknowledged(self) -> bool:
@@ -301,9 +293,7 @@ class Agent:
                 self._link.on_fence_stored(effect.fence)
                 self._log.info("fence_stored", fence=format_fence(effect.fence))
             case effects.LinkClosed(trigger=LinkTrigger.SCHEDULED_DISCONNECT):
-                self._log.info(
-                    "scheduled_connection_closed", controller=effect.address, detail=effect.detail
-                )
+                self._log.info("scheduled_connection_closed", controller=effect.address, detail=effect.detail)
             case effects.LinkClosed():
                 self._replay = None
                 is_rejected = effect.trigger in (LinkTrigger.STALE_FENCE, LinkTrigger.NOT_AUTHENTIC)
@@ -327,9 +317,7 @@ class Agent:
                     credentials = self._credentials()
                     self._authenticator = Authenticator(credentials)
                     subject = credentials.identity
-                    self._identity.set_issuer(
-                        f"{subject.trust_domain}/{subject.domain}", credentials.generations
-                    )
+                    self._identity.set_issuer(f"{subject.trust_domain}/{subject.domain}", credentials.generations)
                     self._link.on_fence_stored(self._identity.fence)
                 self._log.info("dialling", controller=effect.address)
 
@@ -362,9 +350,7 @@ class Agent:
             case "isolated":
                 self._replay = None
                 isolation_notice = frame.isolated
-                self._log.error(
-                    "isolated", reason=isolation_notice.reason, cause=isolation_notice.message
-                )
+                self._log.error("isolated", reason=isolation_notice.reason, cause=isolation_notice.message)
                 self._queue_results()
             case "report_ack":
                 self._try_write(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
@@ -385,9 +371,7 @@ class Agent:
             case "leave_answer":
                 self._schedule.on_leave_answer(frame.leave_answer)
             case "attestation_challenge":
-                self._attestations.receive_challenge(
-                    frame.fence.controller, frame.attestation_challenge
-                )
+                self._attestations.receive_challenge(frame.fence.controller, frame.attestation_challenge)
 
     async def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
         """Builds the frame that the link state machine is ready to send. Returns None if there is no data for it."""
@@ -400,9 +384,7 @@ class Agent:
                 proof = await build_proof(send, node, self.run_id, self._identity, key, credentials)
                 return _build_request(proof=proof)
             case effects.SendReplayChunk():
-                return _build_request(
-                    replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes)
-                )
+                return _build_request(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
             case effects.SendHeartbeat():
                 heartbeat = nodelink_pb2.AgentHeartbeat(
                     ping_ms=send.ping_ms,
@@ -433,9 +415,7 @@ class Agent:
                 )
                 return _build_request(leave_request=request)
             case effects.SendGoodbye():
-                return _build_request(
-                    goodbye=nodelink_pb2.AgentGoodbye(reason="the agent is shutting down")
-                )
+                return _build_request(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent is shutting down"))
 
     def _verify_frame(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
         return frame if self._authenticator is None else self._authenticator.open(frame)
@@ -449,9 +429,7 @@ class Agent:
         signature = self._identity.sign(
             build_signed_frame_message(self._welcome.session_token, frame_number, frame_bytes)
         )
-        signed_frame = nodelink_pb2.SignedFrame(
-            frame=frame_bytes, signature=signature, number=frame_number
-        )
+        signed_frame = nodelink_pb2.SignedFrame(frame=frame_bytes, signature=signature, number=frame_number)
         return nodelink_pb2.ConnectRequest(signed=signed_frame)
 
     def _try_write(self, write: Callable[[], T]) -> T | None:
@@ -480,9 +458,7 @@ class Agent:
             resumption=self._link.resumption,
             supports_tunnels=self._tunnels is not None,
             supports_upcoming=self._components.is_enabled and not self._settings.connect_interval_s,
-            pin_successions_digest=self._successions.digest()
-            if self._components.is_enabled
-            else None,
+            pin_successions_digest=self._successions.digest() if self._components.is_enabled else None,
             supports_replicas=self._learn_addresses is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
@@ -506,9 +482,7 @@ class Agent:
             expected_range = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
             self._backlog.reset_sequence()
             self._reporter.report_soon()
-            self._log.error(
-                "sequence_reset", controller_has=acknowledged_count, expected=expected_range
-            )
+            self._log.error("sequence_reset", controller_has=acknowledged_count, expected=expected_range)
             raise SequenceReset(
                 f"report sequence mismatch: the controller has {acknowledged_count} reports, but the agent "
                 f"expected {expected_range}; the node was moved, or one side was restored from a backup"

@@ -13,16 +13,8 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.addresses import AddressBook
-from souverix.node.link.joining import (
-    enroll_into_directory,
-    load_pinned_roots,
-    recover_in_directory,
-)
-from souverix.node.settings import (
-    Settings,
-    load_settings,
-    split_addresses,
-)
+from souverix.node.link.joining import enroll_into_directory, load_pinned_roots, recover_in_directory
+from souverix.node.settings import Settings, load_settings, split_addresses
 from souverix.node.storage.state_format import check_state_format
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
@@ -55,8 +47,7 @@ tpm_options = combined(
 _certificate_options = combined(
     option(
         "--config FILE",
-        "Agent configuration file. Its `node`, `enrollment` and `tls` settings provide defaults for "
-        "the options.",
+        "Agent configuration file. Its `node`, `enrollment` and `tls` settings provide defaults for the options.",
         type=click.Path(path_type=Path),
     ),
     option(
@@ -87,14 +78,11 @@ _certificate_options = combined(
 @option("--root-fingerprint HEX", "SHA-256 fingerprint of the root CA, as provided with the token.")
 @option(
     "--roots FILE",
-    "PEM file of trusted root CAs, instead of a fingerprint. [default: roots.pem in the --tls "
-    "directory, if present]",
+    "PEM file of trusted root CAs, instead of a fingerprint. [default: roots.pem in the --tls directory, if present]",
     type=click.Path(path_type=Path),
 )
 @tpm_options
-@option(
-    "--state-dir DIR", "Agent state directory. Used with --tpm on a node that is already enrolled."
-)
+@option("--state-dir DIR", "Agent state directory. Used with --tpm on a node that is already enrolled.")
 @option("--replace", "Replace an existing certificate.")
 @option(
     "--wait SECONDS",
@@ -137,23 +125,14 @@ def enroll(
     """
     settings, directory = _load_certificate_settings(config, options)
     if tpm or tpm_device:
-        secret, token_pins = (
-            _read_token(token, token_file) if token or token_file else ("", PinnedRoots())
-        )
-        fingerprint, pinned_roots = (
-            root_fingerprint or ("" if roots else token_pins.fingerprint),
-            None,
-        )
+        secret, token_pins = _read_token(token, token_file) if token or token_file else ("", PinnedRoots())
+        fingerprint, pinned_roots = (root_fingerprint or ("" if roots else token_pins.fingerprint), None)
         if fingerprint or roots:
             pinned_roots = load_pinned_roots(directory, fingerprint, roots, token_pins.cas)
-        ensure_tpm_certificate(
-            tpm_device, settings, directory, pinned_roots, secret, replace, wait_s
-        )
+        ensure_tpm_certificate(tpm_device, settings, directory, pinned_roots, secret, replace, wait_s)
         return
     if not settings.node:
-        raise SettingsInvalid(
-            "a node ID is required; pass --node ID or set `node` in the configuration file"
-        )
+        raise SettingsInvalid("a node ID is required; pass --node ID or set `node` in the configuration file")
     if (directory / IDENTITY_FILE).exists() and not replace:
         raise SettingsInvalid(
             f"certificate {directory / IDENTITY_FILE} already exists; pass --replace to enroll again, "
@@ -161,16 +140,11 @@ def enroll(
         )
     secret, token_pins = _read_token(token, token_file)
     pinned_roots = load_pinned_roots(
-        directory,
-        root_fingerprint or ("" if roots else token_pins.fingerprint),
-        roots,
-        token_pins.cas,
+        directory, root_fingerprint or ("" if roots else token_pins.fingerprint), roots, token_pins.cas
     )
     is_relay = bool(settings.listen)
     asyncio.run(
-        enroll_into_directory(
-            directory, settings.enrollment, secret, settings.node, pinned_roots, wait_s, is_relay
-        )
+        enroll_into_directory(directory, settings.enrollment, secret, settings.node, pinned_roots, wait_s, is_relay)
     )
 
 
@@ -195,9 +169,7 @@ def ensure_tpm_certificate(
     from souverix.tpm.device import DEFAULT_PATH
 
     paths = TrustFiles.in_directory(directory)
-    credentials = (
-        paths.read() if paths.certificate.exists() and not (replace and pinned_roots) else None
-    )
+    credentials = paths.read() if paths.certificate.exists() and not (replace and pinned_roots) else None
     if credentials and settings.node not in ("", credentials.identity.name):
         raise SettingsInvalid(
             f"this host has already joined as {credentials.identity}, not as {settings.node}; pass --replace "
@@ -245,10 +217,7 @@ def ensure_tpm_certificate(
     type=click.FloatRange(min=0),
     default=DEFAULT_TIMEOUT_S,
 )
-@option(
-    "--state-dir DIR",
-    "Agent state directory, which contains the agent key that the controller has pinned.",
-)
+@option("--state-dir DIR", "Agent state directory, which contains the agent key that the controller has pinned.")
 @option(
     "--root-fingerprint HEX",
     "SHA-256 fingerprint of a new root CA to trust instead of the old one. Use after a root CA compromise.",
@@ -268,14 +237,10 @@ def recover(config: Path | None, timeout_s: float, root_fingerprint: str, **opti
     if root_fingerprint:
         root_fingerprint = load_pinned_roots(directory, root_fingerprint, None).fingerprint
     addresses = AddressBook(settings).enrollment
-    asyncio.run(
-        recover_in_directory(directory, addresses, timeout_s, settings.state_dir, root_fingerprint)
-    )
+    asyncio.run(recover_in_directory(directory, addresses, timeout_s, settings.state_dir, root_fingerprint))
 
 
-def _load_certificate_settings(
-    config: Path | None, options: dict[str, Any]
-) -> tuple[Settings, Path]:
+def _load_certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple[Settings, Path]:
     """Loads the enrollment settings and returns them with the certificate directory. Raises SettingsInvalid."""
     settings = load_settings(config, options)
     if not settings.enrollment:
@@ -286,8 +251,7 @@ def _load_certificate_settings(
     directory = settings.tls.certificate.parent if settings.tls else None
     if directory is None or settings.tls != TrustFiles.in_directory(directory):
         raise SettingsInvalid(
-            "a certificate directory is required; pass --tls DIR or set `tls` to a directory in the "
-            "configuration file"
+            "a certificate directory is required; pass --tls DIR or set `tls` to a directory in the configuration file"
         )
     if settings.state_dir:
         check_state_format(Path(settings.state_dir))

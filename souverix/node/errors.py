@@ -101,7 +101,5 @@ def run_or_exit(action: Callable[[], None], program: str = "souverix-node") -> N
             cause = cause.exceptions[0]
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
-        is_permanent = isinstance(
-            cause, (OperatorActionRequired, JoinRejected, TrustError)
-        ) and not is_transient(cause)
+        is_permanent = isinstance(cause, (OperatorActionRequired, JoinRejected, TrustError)) and not is_transient(cause)
         sys.exit(2 if is_permanent else 1)

@@ -43,19 +43,12 @@ LINK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
 
 
-@click.command(
-    "join", cls=StrictCommand, short_help="Join this host as a node, using a token or its TPM."
-)
+@click.command("join", cls=StrictCommand, short_help="Join this host as a node, using a token or its TPM.")
 @token_options
 @tpm_options
+@option("--root-fingerprint HEX", "SHA-256 fingerprint of the root CA, for --tpm without a token.", default="")
 @option(
-    "--root-fingerprint HEX",
-    "SHA-256 fingerprint of the root CA, for --tpm without a token.",
-    default="",
-)
-@option(
-    "--node ID",
-    "Node ID. [default: from the token, else the host name; with --tpm, the ID registered for the TPM]",
+    "--node ID", "Node ID. [default: from the token, else the host name; with --tpm, the ID registered for the TPM]"
 )
 @option(
     "--controller HOST:PORT[,…]",
@@ -89,8 +82,7 @@ POLL_INTERVAL_S = 0.5
 )
 @option(
     "--allow-updater NAME",
-    f"Allow policies to add applications with this updater: {', '.join(UPDATERS)}. Repeatable. "
-    "[default: none]",
+    f"Allow policies to add applications with this updater: {', '.join(UPDATERS)}. Repeatable. [default: none]",
     "updaters",
     type=click.Choice(UPDATERS),
     multiple=True,
@@ -157,30 +149,17 @@ def join(
         config.parent.mkdir(parents=True, exist_ok=True)
         directory = files.certificate.parent
         if join_token is None:
-            root = (
-                load_pinned_roots(directory, root_fingerprint, None) if root_fingerprint else None
-            )
+            root = load_pinned_roots(directory, root_fingerprint, None) if root_fingerprint else None
             ensure_tpm_certificate(tpm_device, settings, directory, root, "", replace, wait_s)
         elif uses_tpm:
             ensure_tpm_certificate(
-                tpm_device,
-                settings,
-                directory,
-                PinnedRoots.from_token(join_token),
-                join_token.secret,
-                replace,
-                wait_s,
+                tpm_device, settings, directory, PinnedRoots.from_token(join_token), join_token.secret, replace, wait_s
             )
         elif replace or not _has_joined(files, join_token, settings.node, settings.enrollment):
             pinned_roots = PinnedRoots.from_token(join_token)
             asyncio.run(
                 enroll_into_directory(
-                    directory,
-                    settings.enrollment,
-                    join_token.secret,
-                    settings.node,
-                    pinned_roots,
-                    wait_s,
+                    directory, settings.enrollment, join_token.secret, settings.node, pinned_roots, wait_s
                 )
             )
         if pinned_signers is not None:
@@ -260,15 +239,11 @@ def _find_missing_settings(
         if is_systemd_managed(config):
             defaults["use_updater_service"] = True
     return {
-        name: requested_settings.get(name) or value
-        for name, value in defaults.items()
-        if name not in existing_settings
+        name: requested_settings.get(name) or value for name, value in defaults.items() if name not in existing_settings
     }
 
 
-def _has_joined(
-    files: TrustFiles, token: Token, node: str, enrollment_addresses: Sequence[str]
-) -> bool:
+def _has_joined(files: TrustFiles, token: Token, node: str, enrollment_addresses: Sequence[str]) -> bool:
     """Returns whether the host already has a usable certificate. Raises SettingsInvalid if it is for another
     identity.
     """
@@ -276,18 +251,14 @@ def _has_joined(
         return False
     credentials, pinned_roots = files.read(), PinnedRoots.from_token(token)
     is_same_federation = pinned_roots.fingerprint in map(fingerprint, credentials.roots)
-    if not is_same_federation or (credentials.path, credentials.identity.name) != (
-        pinned_roots.path,
-        node,
-    ):
+    if not is_same_federation or (credentials.path, credentials.identity.name) != (pinned_roots.path, node):
         raise SettingsInvalid(
             f"this host has already joined as {credentials.identity}, but the token is for another node, "
             "domain or federation; pass --replace to discard the existing certificate"
         )
     if _is_ca_rotated_out(credentials, enrollment_addresses):
         click.echo(
-            f"the CA that issued {node}'s certificate has been rotated out; requesting a new "
-            "certificate with the token"
+            f"the CA that issued {node}'s certificate has been rotated out; requesting a new certificate with the token"
         )
         return False
     click.echo(f"{node} already has a certificate; pass --replace to get a new one")
@@ -299,9 +270,7 @@ def _is_ca_rotated_out(credentials: Credentials, enrollment_addresses: Sequence[
     unreachable.
     """
     try:
-        return must_renew(
-            credentials, asyncio.run(find_own_controller(enrollment_addresses, credentials)).bundle
-        )
+        return must_renew(credentials, asyncio.run(find_own_controller(enrollment_addresses, credentials)).bundle)
     except (JoinRejected, JoinUnavailable):
         return False  # The agent reports connection problems when it starts.
 
@@ -311,13 +280,9 @@ def _add_settings(config: Path, missing_settings: dict[str, Any]) -> None:
     if missing_settings:
         dotted_settings = dict(missing_settings)
         dotted_settings |= {
-            f"applications.{key}": setting
-            for key, setting in dotted_settings.pop("applications", {}).items()
+            f"applications.{key}": setting for key, setting in dotted_settings.pop("applications", {}).items()
         }
-        lines = (
-            f"{name} = {json.dumps(value, ensure_ascii=False)}\n"
-            for name, value in dotted_settings.items()
-        )
+        lines = (f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in dotted_settings.items())
         text = "# Written by souverix-node join.\n" + "".join(lines)
         if config.exists():
             text += "\n" + config.read_text("utf-8")

@@ -28,24 +28,14 @@ def diagnose_key(key_file: Path) -> Finding:
     try:
         keys = parse_tpm_keys(key_file, key_file.read_bytes())
     except (OSError, FilesUnusable) as error:
-        return finding(
-            CheckOutcome.FAILED,
-            f"cannot read the key: {error}",
-            "restore the file, or enroll again",
-        )
+        return finding(CheckOutcome.FAILED, f"cannot read the key: {error}", "restore the file, or enroll again")
     location = f"stored in file {key_file}"
     if keys is not None:
         try:
             keys.check()
         except TpmError as error:
-            return finding(
-                CheckOutcome.FAILED, str(error), _REMEDIES.get(type(error), _DEFAULT_REMEDY)
-            )
+            return finding(CheckOutcome.FAILED, str(error), _REMEDIES.get(type(error), _DEFAULT_REMEDY))
         location = f"stored in the TPM at {keys.tpm.path}, endorsement key {' or '.join(keys.endorsement_fingerprints)}"
     if key_file.with_name(TPM_KEYS_FILE).exists():
-        return finding(
-            CheckOutcome.WARNING,
-            f"{location}; new TPM keys are waiting to be accepted",
-            _JOIN_ADVICE,
-        )
+        return finding(CheckOutcome.WARNING, f"{location}; new TPM keys are waiting to be accepted", _JOIN_ADVICE)
     return finding(CheckOutcome.OK, location)

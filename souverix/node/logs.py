@@ -27,9 +27,7 @@ class EventFormatter(logging.Formatter):
         """Returns the log line for a record."""
         time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         fields = dict(getattr(record, "fields", {}))
-        fields |= {
-            key: value for key, value in vars(record).items() if key not in _STANDARD_ATTRIBUTES
-        }
+        fields |= {key: value for key, value in vars(record).items() if key not in _STANDARD_ATTRIBUTES}
         fields |= log_fields()
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
@@ -46,9 +44,7 @@ class EventLog(logging.LoggerAdapter[logging.Logger]):
         fields = {"node": node, "component": component}
         self._fields = {name: value for name, value in fields.items() if value}
 
-    def process(
-        self, msg: Any, kwargs: MutableMapping[str, Any]
-    ) -> tuple[Any, MutableMapping[str, Any]]:
+    def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         """Converts a logging call's keyword arguments to event fields."""
         return msg, {"extra": {"fields": {**self._fields, **kwargs}}}
 

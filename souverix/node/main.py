@@ -68,8 +68,7 @@ node_options = combined(
     ),
     option(
         "--enrollment HOST:PORT[,…]",
-        "Enrollment listener addresses, used to recover a certificate that expired while the node "
-        "was offline.",
+        "Enrollment listener addresses, used to recover a certificate that expired while the node was offline.",
         multiple=True,
         callback=split_addresses,
     ),
@@ -84,8 +83,7 @@ node_options = combined(
         "renewal. [default: plaintext, loopback only]",
     ),
     option(
-        "--component-type NAME",
-        "Name of an unmanaged component (one without an updater) to report. [default: app]",
+        "--component-type NAME", "Name of an unmanaged component (one without an updater) to report. [default: app]"
     ),
     option("--software-version TEXT", "Version to report for the unmanaged component."),
     option(
@@ -97,8 +95,7 @@ node_options = combined(
     option("--boot-log PATH", "Measured boot log for TPM attestation. [default: the kernel's log]"),
     option(
         "--connect-interval SECONDS",
-        "Connect at this interval and disconnect when idle. Not supported for relays. [default: stay "
-        "connected]",
+        "Connect at this interval and disconnect when idle. Not supported for relays. [default: stay connected]",
         "connect_interval_s",
         type=float,
     ),
@@ -117,17 +114,11 @@ node_options = combined(
     ),
     option(
         "--max-report-age SECONDS",
-        "Report the state at least this often, even if it has not changed. [default: "
-        f"{DEFAULT_MAX_REPORT_AGE_S:g}]",
+        f"Report the state at least this often, even if it has not changed. [default: {DEFAULT_MAX_REPORT_AGE_S:g}]",
         "max_report_age_s",
         type=float,
     ),
-    option(
-        "--log-level",
-        "Minimum log level.",
-        type=click.Choice(["info", "warning", "error"]),
-        default="info",
-    ),
+    option("--log-level", "Minimum log level.", type=click.Choice(["info", "warning", "error"]), default="info"),
 )
 _otlp_option = option(
     "--otlp-endpoint URL",
@@ -136,8 +127,7 @@ _otlp_option = option(
 )
 _event_socket_option = option(
     "--event-socket PATH",
-    "Unix socket for receiving events from local processes, such as `souverix-node observe`. "
-    "[default: disabled]",
+    "Unix socket for receiving events from local processes, such as `souverix-node observe`. [default: disabled]",
 )
 
 
@@ -171,10 +161,7 @@ class NodeCommandGroup(DeferringGroup):
         run_or_exit(lambda: click.Group.invoke(self, ctx))
 
 
-@click.group(
-    cls=NodeCommandGroup,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-)
+@click.group(cls=NodeCommandGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.version_option(AGENT_VERSION, prog_name="souverix-node")
 def main() -> None:
     """The Souverix node agent.
@@ -219,10 +206,7 @@ def run(config: Path | None, log_level: str, **options: Any) -> None:
 
 @main.command()
 @option("--node ID", "Node ID of the relay. Required.")
-@option(
-    "--listen HOST:PORT",
-    "Address to listen on for agents. Must be loopback without --tls. Required.",
-)
+@option("--listen HOST:PORT", "Address to listen on for agents. Must be loopback without --tls. Required.")
 @option(
     "--enrollment-listen HOST:PORT",
     "Address to listen on for enrollment and certificate recovery. Requires --enrollment. [default: disabled]",
@@ -250,11 +234,7 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
 
 @main.command()
 @option(
-    "--state-dir DIR",
-    "Agent state directory.",
-    type=click.Path(path_type=Path),
-    default=STATE_DIR,
-    show_default=True,
+    "--state-dir DIR", "Agent state directory.", type=click.Path(path_type=Path), default=STATE_DIR, show_default=True
 )
 @option("--json", "Print the status as a JSON list.", "as_json")
 @option(
@@ -295,9 +275,7 @@ def _check_health(state_dir: Path) -> LinkStatus:
         return LinkStatus(False, str(error))
     if "SOUVERIX_COMPONENT" in os.environ:
         # Ignore the current link state, because a network outage must not degrade the component or block a rollback.
-        return LinkStatus(
-            not problem, problem or "the agent is running and has connected to its controller"
-        )
+        return LinkStatus(not problem, problem or "the agent is running and has connected to its controller")
     link = link_status(state_dir)
     if not link.is_healthy:
         return link
@@ -307,9 +285,7 @@ def _check_health(state_dir: Path) -> LinkStatus:
 @main.command()
 @click.argument("event_type", metavar="TYPE")
 @click.argument("text", default="")
-@option(
-    "--program NAME", "Name of the program that reports the event, such as backup.", required=True
-)
+@option("--program NAME", "Name of the program that reports the event, such as backup.", required=True)
 @option("--severity", "Event severity.", type=click.Choice(list(SEVERITIES)), default="info")
 @option(
     "--value NAME=VALUE",
@@ -318,9 +294,7 @@ def _check_health(state_dir: Path) -> LinkStatus:
     multiple=True,
     callback=parse_named_values,
 )
-@option(
-    "--socket PATH", "Path of the agent's event socket.", default=DEFAULT_SOCKET, show_default=True
-)
+@option("--socket PATH", "Path of the agent's event socket.", default=DEFAULT_SOCKET, show_default=True)
 def observe(socket: str, event_type: str, **fields: Any) -> None:
     """Record an event on this node's timeline.
 
@@ -347,8 +321,7 @@ for deferred in (
     DeferredCommand(
         "support-bundle",
         "souverix.node.diagnosis.commands:bundle_command",
-        "Collect the configuration, status, `doctor` results, logs and versions in an archive, with "
-        "secrets redacted.",
+        "Collect the configuration, status, `doctor` results, logs and versions in an archive, with secrets redacted.",
     ),
 ):
     main.add_command(deferred)

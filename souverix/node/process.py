@@ -87,17 +87,11 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 on_rejected=rejection_event.set,
             )
             async with (
-                serve_status(
-                    state.path, agent.link_status, settings.tls.key if settings.tls else None
-                ),
+                serve_status(state.path, agent.link_status, settings.tls.key if settings.tls else None),
                 asyncio.TaskGroup() as tasks,
             ):
                 renew: Renew = skip_renewal
-                if (
-                    settings.manages_components
-                    and not settings.use_updater_service
-                    and settings_file
-                ):
+                if settings.manages_components and not settings.use_updater_service and settings_file:
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
                     get_tls, addresses = certificate.agent_tls, address_book.controllers
@@ -121,9 +115,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         stop.restart,
                     )
                     renew = renewer.prepare_pause
-                    wipe_watch = watch_for_order(
-                        settings, address_book.enrollment, certificate, rejection_event, stop
-                    )
+                    wipe_watch = watch_for_order(settings, address_book.enrollment, certificate, rejection_event, stop)
                     # These can block on a TPM.
                     for coroutine in (renewer.run(stop), wipe_watch, tpm_watch.run()):
                         tasks.create_task(first_done(coroutine, stop.wait()))
@@ -143,15 +135,11 @@ def resolve_node_id(settings: Settings, stored_nodes: Sequence[str]) -> str:
     if not settings.node and not stored_nodes and settings.tls is not None:
         return AgentCertificate(settings.tls, EventLog()).identity.name
     if not settings.node and len(stored_nodes) != 1:
-        raise SettingsInvalid(
-            "a node ID is required; pass --node ID or set `node` in the configuration file"
-        )
+        raise SettingsInvalid("a node ID is required; pass --node ID or set `node` in the configuration file")
     return settings.node or stored_nodes[0]
 
 
-async def run_with_state_dir(
-    path: Path, run: Callable[[StateDir, StopEvent], Awaitable[None]]
-) -> None:
+async def run_with_state_dir(path: Path, run: Callable[[StateDir, StopEvent], Awaitable[None]]) -> None:
     """Opens the state directory once it is writable, and calls `run` with it and a stop event for SIGTERM and SIGINT.
 
     A restart re-executes the process with the same arguments and PID, so no service manager is required.

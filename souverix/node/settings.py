@@ -13,12 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from souverix.node.errors import SettingsInvalid
-from souverix.node.updates.declaration import (
-    ApplicationSettings,
-    ComponentName,
-    Components,
-    SecretsDirectory,
-)
+from souverix.node.updates.declaration import ApplicationSettings, ComponentName, Components, SecretsDirectory
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, find_port_conflicts, is_loopback, parse_host
 from souverix.settings.applications import DEFAULT_COMPONENT
@@ -51,12 +46,7 @@ _Id = Annotated[
 ]
 
 _Word = Annotated[
-    str,
-    Rule(
-        "at most 128 printable characters",
-        lambda word: len(word) <= 128 and word.isprintable(),
-        is_public=True,
-    ),
+    str, Rule("at most 128 printable characters", lambda word: len(word) <= 128 and word.isprintable(), is_public=True)
 ]
 
 #: A node reports at least once a day.
@@ -73,26 +63,17 @@ _File = Annotated[
 
 
 _Log = Annotated[
-    str,
-    Rule(
-        "an absolute file path or a systemd unit name",
-        re.compile(r"/.+|[A-Za-z0-9_][^/\s]*").fullmatch,
-    ),
+    str, Rule("an absolute file path or a systemd unit name", re.compile(r"/.+|[A-Za-z0-9_][^/\s]*").fullmatch)
 ]
 
 #: Linux limits Unix socket paths to 107 bytes.
 _Socket = Annotated[
     str,
-    Rule(
-        "an absolute path of at most 107 bytes",
-        lambda path: Path(path).is_absolute() and len(path.encode()) <= 107,
-    ),
+    Rule("an absolute path of at most 107 bytes", lambda path: Path(path).is_absolute() and len(path.encode()) <= 107),
 ]
 
 
-_Program = Annotated[
-    str, Rule("the absolute path of an executable", lambda path: Path(path).is_absolute())
-]
+_Program = Annotated[str, Rule("the absolute path of an executable", lambda path: Path(path).is_absolute())]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,22 +214,17 @@ def load_settings(file: Path | None, command_line: Mapping[str, Any], *required:
     for name in required:
         if not getattr(settings, name):
             option = name.removesuffix("s").replace("_", "-")
-            raise SettingsInvalid(
-                f"{name} is required; pass --{option} or set `{name}` in the configuration file"
-            )
+            raise SettingsInvalid(f"{name} is required; pass --{option} or set `{name}` in the configuration file")
     for name in settings.unmanaged_versions.keys() & settings.components.keys():
         raise SettingsInvalid(
             f"component_type and software_version apply only to unmanaged components, but {name} has "
             "an updater; remove both settings"
         )
     if settings.listen and settings.connect_interval_s:
-        raise SettingsInvalid(
-            "connect_interval_s is not supported for relays, which must stay connected"
-        )
+        raise SettingsInvalid("connect_interval_s is not supported for relays, which must stay connected")
     if settings.enrollment_listen and not (settings.enrollment and settings.tls):
         raise SettingsInvalid(
-            "enrollment_listen requires TLS and the controller's enrollment addresses; set --tls and "
-            "--enrollment"
+            "enrollment_listen requires TLS and the controller's enrollment addresses; set --tls and --enrollment"
         )
     for problem in find_port_conflicts(get_listen_addresses(settings)):
         raise SettingsInvalid(problem)

@@ -55,18 +55,12 @@ def find_startup_problem(state_dir: Path) -> str:
     """
     database = open_read_only(state_dir)
     try:
-        linked_programs = {
-            row["linked_program"] for row in database.rows("SELECT linked_program FROM node")
-        }
+        linked_programs = {row["linked_program"] for row in database.rows("SELECT linked_program FROM node")}
     finally:
         database.close()
     if not is_running(state_dir):
         return _NOT_RUNNING
-    return (
-        ""
-        if PROGRAM in linked_programs
-        else f"agent {PROGRAM} has not connected to a controller yet"
-    )
+    return "" if PROGRAM in linked_programs else f"agent {PROGRAM} has not connected to a controller yet"
 
 
 def link_status(state_dir: Path) -> LinkStatus:
@@ -122,8 +116,7 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
     counts = Counter(command["state"] for command in states)
     command_counts = {state.lower(): counts[state] for state in EntryState}
     command_counts["unacknowledged"] = database.query_int(
-        "SELECT COUNT(*) FROM command WHERE node = ? AND result IS NOT NULL AND acknowledged = 0",
-        node,
+        "SELECT COUNT(*) FROM command WHERE node = ? AND result IS NOT NULL AND acknowledged = 0", node
     )
     return {
         "node": node,

@@ -12,32 +12,20 @@ from souverix.telemetry.startup import start
 SERVICE_NAME = "souverix-node"
 RELAY_SERVICE_NAME = "souverix-relay"
 
-BACKLOG = Metric(
-    "souverix.agent.backlog",
-    "gauge",
-    "{report}",
-    "Reports that the controller has not acknowledged",
-)
+BACKLOG = Metric("souverix.agent.backlog", "gauge", "{report}", "Reports that the controller has not acknowledged")
 LINKED = Metric(
-    "souverix.agent.linked",
-    "gauge",
-    "{link}",
-    "1 if the agent is connected to its controller, otherwise 0",
+    "souverix.agent.linked", "gauge", "{link}", "1 if the agent is connected to its controller, otherwise 0"
 )
 AGENT_METRICS = (BACKLOG, LINKED)
 
-RELAYED_NODES = Metric(
-    "souverix.relay.nodes", "gauge", "{node}", "Nodes that are connected through the relay"
-)
+RELAYED_NODES = Metric("souverix.relay.nodes", "gauge", "{node}", "Nodes that are connected through the relay")
 BUFFERED_REPORTS = Metric(
     "souverix.relay.buffered.reports",
     "gauge",
     "{report}",
     "Reports buffered by the relay while the controller is unreachable",
 )
-BUFFERED_BYTES = Metric(
-    "souverix.relay.buffered.size", "gauge", "By", "Size of the reports buffered by the relay"
-)
+BUFFERED_BYTES = Metric("souverix.relay.buffered.size", "gauge", "By", "Size of the reports buffered by the relay")
 RELAY_METRICS = (RELAYED_NODES, BUFFERED_REPORTS, BUFFERED_BYTES)
 
 

@@ -51,9 +51,7 @@ def create_delta(base: Path, payload: Path, write: Callable[[bytes], object]) ->
     write(compressor.flush())
 
 
-def apply_delta(
-    base: Path, delta: Path, digest: str, size_bytes: int, write: Callable[[bytes], object]
-) -> None:
+def apply_delta(base: Path, delta: Path, digest: str, size_bytes: int, write: Callable[[bytes], object]) -> None:
     """Reconstructs a payload from a delta. Nothing is written until the result has been verified.
 
     Args:

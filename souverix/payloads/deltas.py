@@ -19,14 +19,7 @@ from typing import IO
 
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadCorrupt, PayloadError
-from souverix.payloads.files import (
-    CHUNK_BYTES,
-    PayloadChunk,
-    PayloadChunks,
-    PayloadStore,
-    is_digest,
-    run_disk_io,
-)
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, is_digest, run_disk_io
 from souverix.payloads.rebuilder import MAX_BASES, Rebuilder, find_delta_bases, run_codec
 from souverix.payloads.transfers import Payloads
 from souverix.trust.durable_files import write_durably
@@ -99,22 +92,14 @@ class DeltaPayloads(Payloads):
                 return delta
         if await self._file(digest):
             archives = await run_disk_io(self._tar_files, [digest, *bases][:MAX_BASES])
-            bases = [
-                base for base in bases if base in archives and self._is_worth_trying(base, digest)
-            ][:1]
+            bases = [base for base in bases if base in archives and self._is_worth_trying(base, digest)][:1]
             if digest not in archives or not bases:
                 return None
-            search, may_start = (
-                partial(self._create_delta, archives[bases[0]], archives[digest]),
-                may_create,
-            )
+            search, may_start = (partial(self._create_delta, archives[bases[0]], archives[digest]), may_create)
         elif self._find_upstream is None or self._remaining_bytes.get(digest):
             return None
         else:
-            search, may_start = (
-                partial(self._request_upstream, self._find_upstream, digest, bases),
-                lambda: True,
-            )
+            search, may_start = (partial(self._request_upstream, self._find_upstream, digest, bases), lambda: True)
         key = (digest, *bases)
         if key not in self._searches:
             if len(self._searches) >= MAX_SEARCHES or not may_start():
@@ -127,9 +112,7 @@ class DeltaPayloads(Payloads):
         """Stores a copy of a file that was just written. Returns its digest. Raises `PayloadError`, `OSError`."""
         size_bytes = file.tell()
         digest = await run_disk_io(_compute_digest, file)
-        await self._get_or_start_transfer(
-            digest, partial(_read_chunks, file, size_bytes)
-        ).wait_beyond(size_bytes)
+        await self._get_or_start_transfer(digest, partial(_read_chunks, file, size_bytes)).wait_beyond(size_bytes)
         return digest
 
     async def delete(self, digest: str) -> None:
@@ -147,9 +130,7 @@ class DeltaPayloads(Payloads):
         """Records the result of a download. For a delta, the result is recorded under the digest of the target
         payload.
         """
-        for payload_digest in [
-            delta.payload_digest for delta in self.deltas_with_digest(digest)
-        ] or [digest]:
+        for payload_digest in [delta.payload_digest for delta in self.deltas_with_digest(digest)] or [digest]:
             super().record_result(payload_digest, error)
 
     def _is_worth_trying(self, base_digest: str, digest: str) -> bool:
@@ -177,9 +158,7 @@ class DeltaPayloads(Payloads):
 
     async def _create_delta(self, base_path: Path, payload: Path) -> Delta | None:
         """Creates and stores a delta. The pair is not retried if the codec fails or the delta is too large."""
-        delta = Delta(
-            base_digest=f"sha256:{base_path.name}", payload_digest=f"sha256:{payload.name}"
-        )
+        delta = Delta(base_digest=f"sha256:{base_path.name}", payload_digest=f"sha256:{payload.name}")
         async with self._create_lock:
             try:
                 delta.payload_size_bytes = (await run_disk_io(payload.stat)).st_size
@@ -203,11 +182,7 @@ class DeltaPayloads(Payloads):
 
     def _fetch_via_delta(self, full_source: Source, digest: str, offset: int) -> PayloadChunks:
         return self._rebuilder.fetch(
-            digest,
-            offset,
-            find=self._find_for_local_base,
-            download_delta=self._download_delta,
-            full_source=full_source,
+            digest, offset, find=self._find_for_local_base, download_delta=self._download_delta, full_source=full_source
         )
 
     async def _find_for_local_base(self, digest: str) -> Delta | None:
@@ -215,12 +190,8 @@ class DeltaPayloads(Payloads):
         if self._find_upstream is None or self.deltas_with_digest(digest):
             return None
         indexed_bases = [base for base, payload in self._index if payload == digest]
-        other_bases = (
-            self._other_releases(digest) if self._other_releases else await self.list_complete()
-        )
-        bases = await run_disk_io(self._tar_files, indexed_bases) | await run_disk_io(
-            self._tar_files, other_bases
-        )
+        other_bases = self._other_releases(digest) if self._other_releases else await self.list_complete()
+        bases = await run_disk_io(self._tar_files, indexed_bases) | await run_disk_io(self._tar_files, other_bases)
         return await self.find(digest, list(bases))
 
     async def _download_delta(self, delta: Delta) -> tuple[Path, Path]:

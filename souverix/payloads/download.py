@@ -81,15 +81,11 @@ async def download(
                 break
             route = connection.route
             try:
-                async with aclosing(
-                    _stream_messages(connection, digest, offset, limits)
-                ) as messages:
+                async with aclosing(_stream_messages(connection, digest, offset, limits)) as messages:
                     async for message in messages:
                         chunk = PayloadChunk(message.offset, message.data, message.size_bytes)
                         if chunk.offset != offset:
-                            raise PayloadCorrupt(
-                                f"{route} sent a chunk of payload {digest} at an unexpected offset"
-                            )
+                            raise PayloadCorrupt(f"{route} sent a chunk of payload {digest} at an unexpected offset")
                         offset += len(chunk.data)
                         yield chunk
                 return
@@ -104,16 +100,11 @@ async def download(
             elif not dialer.record_rejection(route):
                 break
     # Report "not found" only if all replicas agree, because an unavailable replica may have the payload.
-    raise next(
-        (failure for failure in failures if not isinstance(failure, PayloadNotFound)), failures[0]
-    )
+    raise next((failure for failure in failures if not isinstance(failure, PayloadNotFound)), failures[0])
 
 
 async def find_delta(
-    addresses: Sequence[str],
-    get_tls: Callable[[], ClientTls | None],
-    digest: str,
-    base_digests: Sequence[str],
+    addresses: Sequence[str], get_tls: Callable[[], ClientTls | None], digest: str, base_digests: Sequence[str]
 ) -> payload_pb2.Delta | None:
     """Asks the first available replica for a delta from one of `base_digests` to the payload `digest`.
 
@@ -150,9 +141,7 @@ def _is_valid_delta(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequ
     )
 
 
-async def _stream_messages(
-    connection: Connection, digest: str, offset: int, limits: LinkLimits
-) -> AsyncGenerator[Any]:
+async def _stream_messages(connection: Connection, digest: str, offset: int, limits: LinkLimits) -> AsyncGenerator[Any]:
     """Yields the messages of one paced download. Raises `grpc.aio.AioRpcError`."""
     stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
     # A handshake takes at least two round trips.
@@ -174,9 +163,7 @@ async def _stream_messages(
         if has_started or error.code() is not grpc.StatusCode.INTERNAL:
             raise
     max_bytes = chunk_bytes(connection.handshake_s, limits.chunk_bytes or CHUNK_BYTES)
-    request = payload_pb2.DownloadPayloadRequest(
-        digest=digest, offset=offset, chunk_bytes=max_bytes
-    )
+    request = payload_pb2.DownloadPayloadRequest(digest=digest, offset=offset, chunk_bytes=max_bytes)
     async for message in stub.DownloadPayload(request):
         yield message
 

@@ -79,9 +79,7 @@ def is_digest(text: str) -> bool:
 def payload_file_name(digest: str) -> str:
     """Returns a payload's file name. Raises `PayloadNotFound` if the digest is malformed."""
     if not is_digest(digest):
-        raise PayloadNotFound(
-            f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits"
-        )
+        raise PayloadNotFound(f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits")
     return digest.removeprefix("sha256:")
 
 
@@ -114,25 +112,19 @@ class PartialFile:
         """Appends to a payload of `size_bytes` in total. Raises `InsufficientSpace` if the rest does not fit."""
         remaining_bytes, free_bytes = size_bytes - self.stored_bytes, _free_bytes(self._path.parent)
         if remaining_bytes + RESERVED_BYTES > free_bytes:
-            raise InsufficientSpace(
-                _format_space_error(remaining_bytes, free_bytes, self._path.parent)
-            )
+            raise InsufficientSpace(_format_space_error(remaining_bytes, free_bytes, self._path.parent))
         remaining_data = memoryview(data)
         try:
             while remaining_data:
                 written = self._file.write(remaining_data)
                 self._hasher.update(remaining_data[:written])
                 # Start writeback now, so that the fsync in `finish` has less to wait for.
-                os.posix_fadvise(
-                    self._file.fileno(), self.stored_bytes, written, os.POSIX_FADV_DONTNEED
-                )
+                os.posix_fadvise(self._file.fileno(), self.stored_bytes, written, os.POSIX_FADV_DONTNEED)
                 self.stored_bytes += written
                 remaining_data = remaining_data[written:]
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise InsufficientSpace(
-                    f"no space left on the disk that contains {self._path.parent}"
-                ) from error
+                raise InsufficientSpace(f"no space left on the disk that contains {self._path.parent}") from error
             raise
 
     def finish(self, path: Path) -> None:
@@ -229,9 +221,7 @@ class PayloadStore:
     def list_complete(self) -> list[str]:
         """Returns the digests of all complete payloads."""
         directories = (self.directory / directory for directory in (CACHED, RETAINED))
-        return sorted(
-            f"sha256:{path.name}" for directory in directories for path in directory.glob("*")
-        )
+        return sorted(f"sha256:{path.name}" for directory in directories for path in directory.glob("*"))
 
     def list_retained(self) -> dict[str, int]:
         """Returns the size in bytes of each retained payload, by digest."""
@@ -244,18 +234,14 @@ class PayloadStore:
         for area in AREAS:
             path = self._path(area, digest)
             with suppress(FileNotFoundError):
-                if corrupt_file is None or os.path.samestat(
-                    path.stat(), os.fstat(corrupt_file.fileno())
-                ):
+                if corrupt_file is None or os.path.samestat(path.stat(), os.fstat(corrupt_file.fileno())):
                     path.unlink()
 
     def excess_bytes(self, size_bytes: int) -> int:
         """Returns how many bytes must be evicted for `size_bytes` to fit. The result is not positive if they fit."""
         _create_directory(self.directory)
         stored_bytes = sum(status.st_size for _, status in stat_files(self.directory, "*/*"))
-        available_bytes = min(
-            self._max_bytes - stored_bytes, _free_bytes(self.directory) - RESERVED_BYTES
-        )
+        available_bytes = min(self._max_bytes - stored_bytes, _free_bytes(self.directory) - RESERVED_BYTES)
         return size_bytes - available_bytes
 
     def ensure_space(self, size_bytes: int, in_use: Container[str]) -> None:

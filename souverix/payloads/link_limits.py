@@ -23,13 +23,7 @@ class LinkLimits:
     max_mib_per_day: float = 0.0
     #: When payloads may be downloaded, such as "Mon-Fri 01:00-05:00, Sat-Sun 00:00-24:00 Europe/Berlin". The time zone
     #: defaults to UTC. If empty, downloads are always allowed.
-    window: Annotated[
-        str,
-        Rule(
-            'time windows, such as "01:00-05:00 Europe/Berlin"',
-            parse_windows,
-        ),
-    ] = ""
+    window: Annotated[str, Rule('time windows, such as "01:00-05:00 Europe/Berlin"', parse_windows)] = ""
 
     @property
     def chunk_bytes(self) -> int:
@@ -63,14 +57,8 @@ class LinkBudget:
         else:
             resume_time, reason = now, f"transfers are allowed only during {self._limits.window}"
         if self._windows:
-            resume_time = max(
-                resume_time, self._windows.period(resume_time).start.astimezone(self._zone)
-            )
-        return (
-            f"{reason}; postponed until {resume_time.isoformat('T', 'minutes')}"
-            if resume_time > now
-            else ""
-        )
+            resume_time = max(resume_time, self._windows.period(resume_time).start.astimezone(self._zone))
+        return f"{reason}; postponed until {resume_time.isoformat('T', 'minutes')}" if resume_time > now else ""
 
     def record_transfer(self, size_bytes: int, now_s: float) -> float:
         """Records transferred bytes and returns the seconds to wait for the rate limit. `now_s` is monotonic."""

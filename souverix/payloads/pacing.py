@@ -77,12 +77,8 @@ class ReceiveWindow:
         elif position >= round_end or elapsed_s > 2 * self._window_duration_s:
             bytes_per_s = (position - round_start) / elapsed_s
             limit_bytes = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
-            self._window_bytes = int(
-                min(max(bytes_per_s * self._window_duration_s, MIN_WINDOW_BYTES), limit_bytes)
-            )
-            self._chunk_bytes = int(
-                max(min(bytes_per_s * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES)
-            )
+            self._window_bytes = int(min(max(bytes_per_s * self._window_duration_s, MIN_WINDOW_BYTES), limit_bytes))
+            self._chunk_bytes = int(max(min(bytes_per_s * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES))
             self._round = (position, position + self._window_bytes, now_s)
         new_end = position + self._window_bytes
         is_due = self.end < size_bytes and new_end - self.end >= self._window_bytes // 8
@@ -95,9 +91,7 @@ class ReceiveWindow:
         return 1.5 * self._round_trip_s + QUEUE_S
 
 
-async def pace_chunks(
-    chunks: PayloadChunks, grant: Grant, later_grants: AsyncIterator[Grant]
-) -> PayloadChunks:
+async def pace_chunks(chunks: PayloadChunks, grant: Grant, later_grants: AsyncIterator[Grant]) -> PayloadChunks:
     """Yields chunks within the receiver's grants, split to the requested size. Raises `PayloadError`."""
     async with aclosing(chunks):
         async for chunk in chunks:
@@ -110,9 +104,7 @@ async def pace_chunks(
                 size_bytes = min(max(grant.chunk_bytes, MIN_CHUNK_BYTES), granted_bytes)
                 # A full slice returns the same object, so receivers on fast links still share chunk memory.
                 yield PayloadChunk(
-                    chunk.offset + position,
-                    chunk.data[position : position + size_bytes],
-                    chunk.size_bytes,
+                    chunk.offset + position, chunk.data[position : position + size_bytes], chunk.size_bytes
                 )
                 position += size_bytes
 

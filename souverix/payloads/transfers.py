@@ -158,13 +158,9 @@ class Payloads:
         """The recently requested payloads that failed to download, with the reason, newest first."""
         since_s = time.monotonic() - MISSING_STATUS_TTL_S
         failures = reversed(self._failures.items())
-        recent_failures = (
-            (digest, reason) for digest, (reason, at_s) in failures if at_s > since_s
-        )
+        recent_failures = ((digest, reason) for digest, (reason, at_s) in failures if at_s > since_s)
         return [
-            payload_pb2.Payload(
-                digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT, reason=reason
-            )
+            payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT, reason=reason)
             for digest, reason in islice(recent_failures, MAX_ITEMS_LISTED)
         ]
 
@@ -172,9 +168,7 @@ class Payloads:
         """Returns a payload's local state and stored size. Raises `OSError`."""
         stored_payload = await run_disk_io(self.store.stat, digest)
         transfer = self._transfers.get(digest)
-        payload = payload_pb2.Payload(
-            digest=digest, stored_bytes=stored_payload.size_bytes if stored_payload else 0
-        )
+        payload = payload_pb2.Payload(digest=digest, stored_bytes=stored_payload.size_bytes if stored_payload else 0)
         if stored_payload is not None and stored_payload.area != PARTIAL:
             payload.state = payload_pb2.PAYLOAD_STATE_PRESENT
             payload.size_bytes = stored_payload.size_bytes
@@ -219,9 +213,7 @@ class Payloads:
 
         Raises `InsufficientSpace` or `OSError`.
         """
-        remaining_bytes = sum(
-            payload.size_bytes - payload.stored_bytes for payload in incoming_payloads
-        )
+        remaining_bytes = sum(payload.size_bytes - payload.stored_bytes for payload in incoming_payloads)
         remaining_bytes += sum(self._remaining_bytes.values())
         if remaining_bytes:
             await self._evict(remaining_bytes, [payload.digest for payload in incoming_payloads])
@@ -229,21 +221,14 @@ class Payloads:
     async def _evict(self, size_bytes: int, needed_digests: Collection[str]) -> None:
         owners_by_digest: Mapping[str, str] = {}
         # Finding the rollback payloads scans every node, so do it only if eviction is needed.
-        if (
-            self.rollback_payloads is not None
-            and await run_disk_io(self.store.excess_bytes, size_bytes) > 0
-        ):
+        if self.rollback_payloads is not None and await run_disk_io(self.store.excess_bytes, size_bytes) > 0:
             owners_by_digest = await self.rollback_payloads()
         in_use = {*self._transfers, *self._reader_counts, *needed_digests, *owners_by_digest}
         try:
             await run_disk_io(self.store.ensure_space, size_bytes, in_use)
         except InsufficientSpace as error:
             if owners := sorted(
-                {
-                    owners_by_digest[digest]
-                    for digest in await self.list_complete()
-                    if digest in owners_by_digest
-                }
+                {owners_by_digest[digest] for digest in await self.list_complete() if digest in owners_by_digest}
             ):
                 owner_names = ", ".join(owners[:MAX_ITEMS_LISTED])
                 raise InsufficientSpace(
@@ -262,9 +247,7 @@ class Payloads:
         `chunk_bytes` is the maximum chunk size, or 0 for the default. Raises `PayloadError` or `OSError`.
         """
         if self.downloads >= MAX_READERS:
-            raise PayloadUnavailable(
-                f"too many concurrent payload downloads (limit {MAX_READERS}); retry later"
-            )
+            raise PayloadUnavailable(f"too many concurrent payload downloads (limit {MAX_READERS}); retry later")
         self._reader_counts[digest] += 1
         try:
             transfer = self._get_or_start_transfer(digest)
@@ -291,9 +274,7 @@ class Payloads:
     ) -> PayloadChunks:
         size_bytes, position, hasher = transfer.size_bytes, 0, hashlib.sha256()
         if offset > size_bytes:
-            raise PayloadCorrupt(
-                f"offset {offset} is beyond the end of payload {digest} ({size_bytes} bytes)"
-            )
+            raise PayloadCorrupt(f"offset {offset} is beyond the end of payload {digest} ({size_bytes} bytes)")
         pending_chunk = PayloadChunk(offset, b"", size_bytes)
         while position < size_bytes:
             await transfer.wait_beyond(position)
@@ -305,9 +286,7 @@ class Payloads:
             for start in range(0, len(unsent_data), chunk_bytes):
                 yield pending_chunk
                 pending_chunk = PayloadChunk(
-                    position - len(unsent_data) + start,
-                    unsent_data[start : start + chunk_bytes],
-                    size_bytes,
+                    position - len(unsent_data) + start, unsent_data[start : start + chunk_bytes], size_bytes
                 )
         if f"sha256:{hasher.hexdigest()}" != digest:
             _log.error("payload is corrupt; deleting it", extra={"digest": digest})
@@ -315,9 +294,7 @@ class Payloads:
             raise PayloadCorrupt(f"payload {digest} was corrupted in transit or on disk")
         yield pending_chunk
 
-    async def _read_cached_chunk(
-        self, digest: str, file: BinaryIO, position: int, hasher: Any
-    ) -> _HashedChunk:
+    async def _read_cached_chunk(self, digest: str, file: BinaryIO, position: int, hasher: Any) -> _HashedChunk:
         """Returns the chunk at `position`. `hasher` covers all preceding bytes."""
         # An inode number cannot be reused while a reader has the file open.
         key = (digest, os.fstat(file.fileno()).st_ino, position)
@@ -326,9 +303,7 @@ class Payloads:
             if chunk is not None:
                 await asyncio.sleep(0)
             else:
-                chunk = self._chunk_cache[key] = await run_disk_io(
-                    _read_chunk, file, position, hasher
-                )
+                chunk = self._chunk_cache[key] = await run_disk_io(_read_chunk, file, position, hasher)
                 if len(self._chunk_cache) > MAX_CACHED_CHUNKS:
                     self._chunk_cache.popitem(last=False)
         return chunk
@@ -339,9 +314,7 @@ class Payloads:
 
     def _require_idle(self, digest: str) -> None:
         if digest in self._transfers:
-            raise PayloadUnavailable(
-                f"payload {digest} is being transferred; retry when the transfer has finished"
-            )
+            raise PayloadUnavailable(f"payload {digest} is being transferred; retry when the transfer has finished")
 
     def _get_or_start_transfer(self, digest: str, source: Source | None = None) -> _Transfer:
         """Returns a payload's active transfer, or starts one from `source`, which defaults to the upstream source."""
@@ -351,13 +324,9 @@ class Payloads:
             self._fetch_tasks[digest] = spawn(coroutine, on_failure=None)
         return self._transfers[digest]
 
-    async def _run_transfer(
-        self, digest: str, transfer: _Transfer, source: Source | None, area: str
-    ) -> None:
+    async def _run_transfer(self, digest: str, transfer: _Transfer, source: Source | None, area: str) -> None:
         """Receives a payload unless it is already stored. Errors are reported through `transfer`."""
-        error: PayloadError | None = PayloadUnavailable(
-            f"the transfer of payload {digest} was interrupted"
-        )
+        error: PayloadError | None = PayloadUnavailable(f"the transfer of payload {digest} was interrupted")
         try:
             stored_payload = await run_disk_io(self.store.stat, digest)
             if stored_payload is None or stored_payload.area == PARTIAL:
@@ -377,9 +346,7 @@ class Payloads:
             transfer.end(error)
             self.record_result(digest, error)
 
-    async def _receive(
-        self, digest: str, transfer: _Transfer, source: Source | None, area: str
-    ) -> None:
+    async def _receive(self, digest: str, transfer: _Transfer, source: Source | None, area: str) -> None:
         if source is None:
             raise PayloadNotFound(
                 f"payload {digest} has not been uploaded, and there is no upstream controller to download it from"

@@ -21,15 +21,7 @@ from souverix.pkcs11.process import AskPin, get_token_process
 from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnavailable, KeyUnreadable
-from souverix.trust.keys import (
-    MAX_KEY_BYTES,
-    NamedKey,
-    SigningKey,
-    TlsKey,
-    is_tls_key,
-    read_tls_key,
-    to_pem,
-)
+from souverix.trust.keys import MAX_KEY_BYTES, NamedKey, SigningKey, TlsKey, is_tls_key, read_tls_key, to_pem
 
 _PUBLIC_KEY = re.compile(rb"-----BEGIN PUBLIC KEY-----.*?-----END PUBLIC KEY-----", re.DOTALL)
 
@@ -123,10 +115,7 @@ def open_key(reference: bytes, ask_pin: AskPin | None = None) -> Pkcs11Key:
 
 
 def read_ca_key(
-    key_data: bytes,
-    passphrase: bytes | None = None,
-    public_key: object = None,
-    ask_pin: AskPin | None = None,
+    key_data: bytes, passphrase: bytes | None = None, public_key: object = None, ask_pin: AskPin | None = None
 ) -> TlsKey:
     """Parses a P-256 CA key or a reference to one, without blocking. Raises `KeyUnreadable`.
 
@@ -138,9 +127,7 @@ def read_ca_key(
     """
     if not is_uri(key_data):
         return read_tls_key(key_data, passphrase)
-    return _make_ca_key(
-        _parse_reference_uri(key_data), _parse_public_key(key_data) or public_key, ask_pin
-    )
+    return _make_ca_key(_parse_reference_uri(key_data), _parse_public_key(key_data) or public_key, ask_pin)
 
 
 def ensure_ca_key(uri: KeyUri, ask_pin: AskPin | None = None) -> TlsKey:
@@ -158,9 +145,7 @@ def ensure_signing_key(uri: KeyUri, ask_pin: AskPin | None = None) -> SigningKey
 def as_signing_key(key: Pkcs11Key) -> SigningKey:
     """Casts a key to `SigningKey`. Raises `KeyUnreadable` unless it is an Ed25519 key."""
     if not isinstance(key.public_key(), ed25519.Ed25519PublicKey):
-        raise KeyUnreadable(
-            f"{key.uri.name} is not an Ed25519 key, which is required for a root key"
-        )
+        raise KeyUnreadable(f"{key.uri.name} is not an Ed25519 key, which is required for a root key")
     return cast(SigningKey, key)
 
 
@@ -187,6 +172,4 @@ def _parse_public_key(text: bytes) -> object:
     try:
         return pem_match and serialization.load_pem_public_key(pem_match.group())
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise KeyUnreadable(
-            "failed to parse the public key that follows the PKCS#11 URI"
-        ) from error
+        raise KeyUnreadable("failed to parse the public key that follows the PKCS#11 URI") from error

@@ -23,11 +23,7 @@ def new_key_option(flag: str, key: str, *, for_service: bool = False) -> Callabl
 
     def parse(_context: object, _option: object, text: str | None) -> KeyUri | None:
         try:
-            return (
-                None
-                if text is None
-                else (KeyUri.for_service if for_service else KeyUri.parse)(text)
-            )
+            return None if text is None else (KeyUri.for_service if for_service else KeyUri.parse)(text)
         except KeyUnreadable as error:
             raise click.BadParameter(str(error)) from error
 

@@ -72,11 +72,7 @@ class ModuleProcess:
         if is_on_event_loop():
             raise RuntimeError("a PKCS#11 token must not be used on the event loop")
         # Only CLI commands call from the main thread, and they can afford to wait longer.
-        wait_s = (
-            WORKER_TIMEOUT_S
-            if threading.current_thread() is threading.main_thread()
-            else THREAD_WAIT_S
-        )
+        wait_s = WORKER_TIMEOUT_S if threading.current_thread() is threading.main_thread() else THREAD_WAIT_S
         if not self._lock.acquire(timeout=wait_s):
             raise KeyUnavailable(f"{uri.name}: timed out waiting for the PKCS#11 token")
         try:
@@ -94,12 +90,7 @@ class ModuleProcess:
 
     def stop(self) -> None:
         """Kills the worker process, even if it is busy."""
-        worker, self._worker, self._request_time_s, self._receive_buffer = (
-            self._worker,
-            None,
-            None,
-            b"",
-        )
+        worker, self._worker, self._request_time_s, self._receive_buffer = (self._worker, None, None, b"")
         if worker is not None:
             process, channel = worker
             channel.close()
@@ -107,9 +98,7 @@ class ModuleProcess:
             with suppress(subprocess.TimeoutExpired):  # The worker is stuck in a driver.
                 process.wait(1)
 
-    def _exchange(
-        self, uri: KeyUri, operation: str, data: bytes, ask_pin: AskPin | None, wait_s: float
-    ) -> bytes:
+    def _exchange(self, uri: KeyUri, operation: str, data: bytes, ask_pin: AskPin | None, wait_s: float) -> bytes:
         try:
             if self._worker is not None and self._request_time_s is not None:
                 # Read the response to an earlier, timed-out request, because it may report a wrong PIN.
@@ -134,11 +123,7 @@ class ModuleProcess:
             if not (chunk := channel.recv(4096)):
                 raise ConnectionError("it exited unexpectedly")
             self._receive_buffer += chunk
-        response, self._receive_buffer, self._request_time_s = (
-            json.loads(self._receive_buffer),
-            b"",
-            None,
-        )
+        response, self._receive_buffer, self._request_time_s = (json.loads(self._receive_buffer), b"", None)
         if "result" in response:
             return bytes.fromhex(response["result"])
         # Modules cache stale slots and sessions, so only a fresh process reliably detects a reconnected token.
@@ -147,13 +132,9 @@ class ModuleProcess:
             self._rejected_pin = (self._pin, response["problem"])
         raise KeyUnavailable(response["problem"])
 
-    def _start(
-        self, uri: KeyUri, ask_pin: AskPin | None
-    ) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    def _start(self, uri: KeyUri, ask_pin: AskPin | None) -> tuple[subprocess.Popen[bytes], socket.socket]:
         if importlib.util.find_spec("pkcs11") is None:
-            raise KeyUnavailable(
-                "python-pkcs11 is not installed; run pip install '.[pkcs11]' in the source directory"
-            )
+            raise KeyUnavailable("python-pkcs11 is not installed; run pip install '.[pkcs11]' in the source directory")
         if not os.path.isfile(uri.module):
             raise KeyUnavailable(f"PKCS#11 module {uri.module} not found; check module-path")
         self._pin = _read_pin(uri, ask_pin)
@@ -163,10 +144,7 @@ class ModuleProcess:
         with child_socket:
             # Discard the module's output, which could contain the PIN.
             process = subprocess.Popen(
-                _WORKER,
-                stdin=child_socket.fileno(),
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
+                _WORKER, stdin=child_socket.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
             )
         self._worker = (process, parent_socket)
         return self._worker
@@ -177,9 +155,7 @@ _processes: dict[object, ModuleProcess] = {}
 
 def get_token_process(uri: KeyUri) -> ModuleProcess:
     """Returns the worker shared by all keys in a PKCS#11 token. The worker runs as the current effective user."""
-    return _processes.setdefault(
-        (os.geteuid(), uri.module, uri.token, uri.pin_file), ModuleProcess()
-    )
+    return _processes.setdefault((os.geteuid(), uri.module, uri.token, uri.pin_file), ModuleProcess())
 
 
 @atexit.register
@@ -194,16 +170,11 @@ def _read_pin(uri: KeyUri, ask_pin: AskPin | None) -> tuple[str, int]:
     if uri.pin_file:
         try:
             with Path(uri.pin_file).open("rb") as file:
-                file_stat, pin = (
-                    os.fstat(file.fileno()),
-                    file.readline(MAX_PIN_BYTES).rstrip(b"\r\n"),
-                )
+                file_stat, pin = (os.fstat(file.fileno()), file.readline(MAX_PIN_BYTES).rstrip(b"\r\n"))
         except OSError as error:
             raise KeyUnavailable(f"failed to read {uri.pin_file}: {error.strerror}") from None
         if file_stat.st_mode & (stat.S_IROTH | stat.S_IWOTH):
-            raise KeyUnavailable(
-                f"PIN file {uri.pin_file} is accessible to all users; run chmod o= on it"
-            )
+            raise KeyUnavailable(f"PIN file {uri.pin_file} is accessible to all users; run chmod o= on it")
         mtime_ns = file_stat.st_mtime_ns
     elif ask_pin is not None:
         pin, mtime_ns = ask_pin(f"PIN for {uri.name}"), 0

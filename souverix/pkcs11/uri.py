@@ -51,9 +51,7 @@ class KeyUri:
             query.split("&"), _QUERY_ATTRIBUTES
         )
         key_id = raw_attributes.pop("id", b"")
-        attributes = {
-            name: value.decode(errors="replace") for name, value in raw_attributes.items()
-        }
+        attributes = {name: value.decode(errors="replace") for name, value in raw_attributes.items()}
         if not all(value.isprintable() for value in attributes.values()):
             raise _build_invalid_uri_error("contains a control character")
         pin_file = re.sub("^file:(//)?", "", attributes.get("pin-source", ""))
@@ -61,13 +59,8 @@ class KeyUri:
             raise _build_invalid_uri_error("requires an absolute path in module-path")
         if "pin-source" in attributes and not pin_file.startswith("/"):
             raise _build_invalid_uri_error("requires an absolute path in pin-source")
-        if (
-            not (attributes.get("object") or key_id)
-            or attributes.get("type", "private") != "private"
-        ):
-            raise _build_invalid_uri_error(
-                "must identify a private key by its `object` or `id` attribute"
-            )
+        if not (attributes.get("object") or key_id) or attributes.get("type", "private") != "private":
+            raise _build_invalid_uri_error("must identify a private key by its `object` or `id` attribute")
         token = tuple((name, attributes[name]) for name in _TOKEN_ATTRIBUTES if name in attributes)
         if not token:  # Otherwise the PIN would be tried on whichever token is plugged in.
             raise _build_invalid_uri_error("must identify a token")
@@ -78,9 +71,7 @@ class KeyUri:
         """Like `parse`, but requires pin-source because a service cannot prompt. Raises `KeyUnreadable`."""
         uri = cls.parse(text)
         if not uri.pin_file:
-            raise _build_invalid_uri_error(
-                "requires pin-source, because a controller cannot prompt for the PIN"
-            )
+            raise _build_invalid_uri_error("requires pin-source, because a controller cannot prompt for the PIN")
         return uri
 
     @property
@@ -116,6 +107,4 @@ def _parse_attributes(parts: list[str], supported_names: tuple[str, ...]) -> dic
 
 
 def _build_invalid_uri_error(problem: str) -> KeyUnreadable:
-    return KeyUnreadable(
-        f"the PKCS#11 URI {problem}; expected format (quote it in the shell): {EXAMPLE}"
-    )
+    return KeyUnreadable(f"the PKCS#11 URI {problem}; expected format (quote it in the shell): {EXAMPLE}")

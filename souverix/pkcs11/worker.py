@@ -27,11 +27,7 @@ _CURVE_IDS = {
     "ed25519": bytes.fromhex("06032b6570"),
 }
 
-_MECHANISMS = {
-    KeyType.EC: Mechanism.ECDSA,
-    KeyType.EC_EDWARDS: Mechanism.EDDSA,
-    KeyType.RSA: Mechanism.SHA256_RSA_PKCS,
-}
+_MECHANISMS = {KeyType.EC: Mechanism.ECDSA, KeyType.EC_EDWARDS: Mechanism.EDDSA, KeyType.RSA: Mechanism.SHA256_RSA_PKCS}
 
 #: Private keys are sign-only and cannot be extracted.
 _PRIVATE = {
@@ -66,11 +62,7 @@ def _log_in(uri: KeyUri, pin: str) -> Any:
         raise KeyUnavailable(
             f"failed to load the PKCS#11 module ({cause}); check module-path and the module's configuration"
         ) from error
-    tokens = [
-        token
-        for token in module.get_tokens()
-        if set(uri.token) <= _get_token_attributes(token).items()
-    ]
+    tokens = [token for token in module.get_tokens() if set(uri.token) <= _get_token_attributes(token).items()]
     if not tokens:
         raise KeyUnavailable("the PKCS#11 token is not present or is not accessible to this user")
     if len(tokens) > 1:
@@ -98,13 +90,9 @@ def _find_objects(session: Any, uri: KeyUri, kind: ObjectClass) -> list[Any]:
 def _find_unique_object(session: Any, uri: KeyUri, kind: ObjectClass) -> Any:
     matches, object_type = _find_objects(session, uri, kind), kind.name.lower().replace("_", " ")
     if not matches:
-        raise KeyUnavailable(
-            f"{object_type} not found in the PKCS#11 token, or the token was removed"
-        )
+        raise KeyUnavailable(f"{object_type} not found in the PKCS#11 token, or the token was removed")
     if len(matches) > 1:
-        raise KeyUnavailable(
-            f"{len(matches)} {object_type}s match in the PKCS#11 token: add id to the URI"
-        )
+        raise KeyUnavailable(f"{len(matches)} {object_type}s match in the PKCS#11 token: add id to the URI")
     return matches[0]
 
 
@@ -116,14 +104,10 @@ def _sign(session: Any, uri: KeyUri, data: bytes) -> bytes:
 
 def _read_public_key(session: Any, uri: KeyUri, _data: bytes) -> bytes:
     key = _decode_public_key(_find_unique_object(session, uri, ObjectClass.PUBLIC_KEY))
-    return key.public_bytes(
-        serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
-    )
+    return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def _decode_public_key(
-    key: Any,
-) -> rsa.RSAPublicKey | ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey:
+def _decode_public_key(key: Any) -> rsa.RSAPublicKey | ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey:
     """Decodes a public key object. EC points are read from the end, because only some modules wrap them in DER."""
     if key.key_type == KeyType.RSA:
         numbers = (key[Attribute.PUBLIC_EXPONENT], key[Attribute.MODULUS])
@@ -158,16 +142,9 @@ def _import(session: Any, uri: KeyUri, pem: bytes) -> bytes:
         common_attributes, public_attributes, private_attributes = _encode_key_pair(
             serialization.load_pem_private_key(pem, None)
         )
-        common_attributes |= {
-            Attribute.TOKEN: True,
-            Attribute.LABEL: uri.label,
-            Attribute.ID: _new_id(uri),
-        }
+        common_attributes |= {Attribute.TOKEN: True, Attribute.LABEL: uri.label, Attribute.ID: _new_id(uri)}
         session.create_object(
-            {Attribute.CLASS: ObjectClass.PRIVATE_KEY}
-            | common_attributes
-            | private_attributes
-            | _PRIVATE
+            {Attribute.CLASS: ObjectClass.PRIVATE_KEY} | common_attributes | private_attributes | _PRIVATE
         )
         public_attributes |= {Attribute.CLASS: ObjectClass.PUBLIC_KEY, Attribute.PRIVATE: False}
         session.create_object(common_attributes | public_attributes)
@@ -196,20 +173,14 @@ def _encode_key_pair(key: Any) -> tuple[Attributes, Attributes, Attributes]:
             Attribute.EXPONENT_2: numbers.dmq1,
             Attribute.COEFFICIENT: numbers.iqmp,
         }
-        return (
-            common_attributes,
-            {},
-            {name: _encode_unsigned(number) for name, number in private.items()},
-        )
+        return (common_attributes, {}, {name: _encode_unsigned(number) for name, number in private.items()})
     if isinstance(key, ed25519.Ed25519PrivateKey):
         kind, curve = KeyType.EC_EDWARDS, "ed25519"
         point, value = key.public_key().public_bytes_raw(), key.private_bytes_raw()
     else:
         kind, curve = KeyType.EC, key.curve.name
         value = key.private_numbers().private_value.to_bytes(key.key_size // 8)
-        point = key.public_key().public_bytes(
-            serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint
-        )
+        point = key.public_key().public_bytes(serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint)
     return (
         {Attribute.KEY_TYPE: kind, Attribute.EC_PARAMS: _CURVE_IDS[curve]},
         {Attribute.EC_POINT: bytes((0x04, len(point))) + point},  # An OCTET STRING in DER.

@@ -57,9 +57,7 @@ class Purpose(NamedTuple):
     is_covered_by: Callable[[str], bool]
 
 
-def extend_paths(
-    trusted_paths: Iterable[tuple[C, ...]], candidates: Iterable[C]
-) -> list[tuple[C, ...]]:
+def extend_paths(trusted_paths: Iterable[tuple[C, ...]], candidates: Iterable[C]) -> list[tuple[C, ...]]:
     """Returns the trusted paths, plus the shortest correctly signed path of each candidate that descends from them.
 
     One path per candidate keeps the search quadratic. If a CA was renewed with the same key, its subordinate CAs use
@@ -75,9 +73,7 @@ def extend_paths(
     return paths
 
 
-def build_paths(
-    target: C, intermediates: Sequence[C], trusted_paths: Sequence[tuple[C, ...]]
-) -> list[tuple[C, ...]]:
+def build_paths(target: C, intermediates: Sequence[C], trusted_paths: Sequence[tuple[C, ...]]) -> list[tuple[C, ...]]:
     """Returns the correctly signed paths from `target` to a root, one for each direct issuer. Does not validate them.
 
     Args:
@@ -91,11 +87,7 @@ def build_paths(
     if (target,) in trusted_paths:
         return [(target,)]
     issuer_paths = extend_paths(trusted_paths, intermediates)
-    paths = [
-        (target, *path)
-        for path in issuer_paths
-        if path[0].can_issue and target.is_signed_by(path[0])
-    ]
+    paths = [(target, *path) for path in issuer_paths if path[0].can_issue and target.is_signed_by(path[0])]
     if not paths:
         raise explain_missing_path(target, intermediates, issuer_paths)
     return paths
@@ -134,9 +126,7 @@ def select_valid_path(
     raise errors[0]
 
 
-def validate_path(
-    path: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C] = ()
-) -> None:
+def validate_path(path: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C] = ()) -> None:
     """Checks everything but the signatures of a path from a leaf to a root. Raises `CertificateError`.
 
     Args:
@@ -171,14 +161,11 @@ def check_validity(certificate: Certificate, now: datetime) -> None:
         )
     if now > certificate.not_after:
         raise CertificateError(
-            f"{_describe(certificate)} expired at {certificate.not_after:%Y-%m-%dT%H:%M:%SZ}",
-            Problem.EXPIRED,
+            f"{_describe(certificate)} expired at {certificate.not_after:%Y-%m-%dT%H:%M:%SZ}", Problem.EXPIRED
         )
 
 
-def _check_issuers(
-    cas: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C]
-) -> None:
+def _check_issuers(cas: Sequence[C], purpose: Purpose, now: datetime, vetted_cas: Container[C]) -> None:
     for subordinate_count, ca in enumerate(cas):
         if not ca.can_issue:
             raise _build_not_a_ca_error(ca)
@@ -200,9 +187,7 @@ def _check_fitness(certificate: Certificate, purpose: Purpose, *, is_root: bool)
     if certificate.is_signed_with_sha1 and not is_root:
         raise CertificateError(f"{name} is signed with SHA-1", Problem.BAD_SIGNATURE)
     if not (usages is None or _ANY_USAGE in usages or any(map(purpose.is_covered_by, usages))):
-        message = (
-            f"{name} is restricted to other purposes than {purpose.name} by its extended key usage"
-        )
+        message = f"{name} is restricted to other purposes than {purpose.name} by its extended key usage"
         raise CertificateError(message, Problem.WRONG_PURPOSE)
     if unknown := certificate.critical_extensions - _KNOWN_EXTENSIONS:
         raise CertificateError(f"{name} has the unsupported critical extension {min(unknown):.64}")
@@ -212,9 +197,7 @@ def _check_name_constraints(path: Sequence[Certificate]) -> None:
     """Checks the names of each certificate against the constraints of all CAs between it and the root."""
     comparison_count = 0
     for position, certificate in enumerate(path):
-        constrained = [
-            (ca, ca.name_constraints) for ca in path[position + 1 :] if ca.name_constraints
-        ]
+        constrained = [(ca, ca.name_constraints) for ca in path[position + 1 :] if ca.name_constraints]
         if not constrained:
             return
         names = _list_names(certificate)

@@ -58,20 +58,12 @@ def adapt(certificate: x509.Certificate) -> StrictCertificate:
         is_signed_with_sha1=_is_signed_with_sha1(certificate),
         is_ca=basic is not None and basic.ca,
         max_path_length=None if basic is None else basic.path_length,
-        key_usages=(
-            None
-            if usages is None
-            else frozenset(usage for usage in _KEY_USAGES if getattr(usages, usage))
-        ),
+        key_usages=(None if usages is None else frozenset(usage for usage in _KEY_USAGES if getattr(usages, usage))),
         extended_key_usages=(
-            None
-            if extended_usages is None
-            else frozenset(usage.dotted_string for usage in extended_usages)
+            None if extended_usages is None else frozenset(usage.dotted_string for usage in extended_usages)
         ),
         critical_extensions=frozenset(
-            extension.oid.dotted_string
-            for extension in certificate.extensions
-            if extension.critical
+            extension.oid.dotted_string for extension in certificate.extensions if extension.critical
         ),
         name_constraints=None if subtrees is None else _convert_constraints(subtrees),
     )
@@ -114,6 +106,4 @@ def _convert_names(names: Iterable[x509.GeneralName] | None) -> tuple[GeneralNam
 
 
 def _convert_constraints(subtrees: x509.NameConstraints) -> NameConstraints:
-    return NameConstraints(
-        _convert_names(subtrees.permitted_subtrees), _convert_names(subtrees.excluded_subtrees)
-    )
+    return NameConstraints(_convert_names(subtrees.permitted_subtrees), _convert_names(subtrees.excluded_subtrees))

@@ -71,17 +71,9 @@ def is_loopback(host: str) -> bool:
 
 def find_port_conflicts(listeners: Mapping[str, str]) -> Iterator[str]:
     """Yields an error message for each pair of conflicting listeners. `listeners` maps setting names to addresses."""
-    for (first_name, first_address), (second_name, second_address) in combinations(
-        listeners.items(), 2
-    ):
-        hosts = {
-            parse_host(address).replace("localhost", "127.0.0.1")
-            for address in (first_address, second_address)
-        }
-        is_same_port = (
-            "" not in hosts
-            and first_address.rpartition(":")[2] == second_address.rpartition(":")[2]
-        )
+    for (first_name, first_address), (second_name, second_address) in combinations(listeners.items(), 2):
+        hosts = {parse_host(address).replace("localhost", "127.0.0.1") for address in (first_address, second_address)}
+        is_same_port = "" not in hosts and first_address.rpartition(":")[2] == second_address.rpartition(":")[2]
         if is_same_port and (len(hosts) == 1 or hosts & {"0.0.0.0", "[::]"}):  # noqa: S104 only compared
             yield (
                 f"{second_name} {second_address} has the same port as {first_name} {first_address}; "
@@ -122,6 +114,4 @@ def is_private_url(url: str) -> bool:
     except ValueError:
         return False
     host = parts.hostname or ""
-    return bool(host) and (
-        parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
-    )
+    return bool(host) and (parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host)))

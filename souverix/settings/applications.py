@@ -32,9 +32,7 @@ _Variable = Annotated[
     ),
 ]
 
-_Value = Annotated[
-    str, COERCE_TO_STRING, Rule("a string without NUL characters", lambda value: "\0" not in value)
-]
+_Value = Annotated[str, COERCE_TO_STRING, Rule("a string without NUL characters", lambda value: "\0" not in value)]
 
 #: Environment variables for an updater.
 Environment = Annotated[dict[_Variable, _Value], max_entries(64)]
@@ -44,7 +42,4 @@ def is_updater_satisfied(declared_updater: str, actual_updater: str) -> bool:
     """Returns whether a component's actual updater satisfies the declared one. An empty `declared_updater`
     matches anything.
     """
-    return declared_updater in ("", actual_updater) or (declared_updater, actual_updater) == (
-        REMOVED,
-        PURGED,
-    )
+    return declared_updater in ("", actual_updater) or (declared_updater, actual_updater) == (REMOVED, PURGED)

@@ -53,9 +53,7 @@ class StrictGroup(StrictCommand, click.Group):
 class DeferredCommand(click.Command):
     """A placeholder in a group's command list. The real command is imported on first use."""
 
-    def __init__(
-        self, name: str, import_path: str, help: str | None = None, *, short_help: str | None = None
-    ) -> None:
+    def __init__(self, name: str, import_path: str, help: str | None = None, *, short_help: str | None = None) -> None:
         """`import_path` locates the real command, as MODULE:NAME.
 
         `short_help` must match the real command's. If that has none, set `help` to the first sentence of its help text.
@@ -78,8 +76,4 @@ class DeferringGroup(StrictGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolves the subcommand in `args`, importing it if it is deferred."""
         name, command, remaining_args = super().resolve_command(ctx, args)
-        return (
-            name,
-            command.load() if isinstance(command, DeferredCommand) else command,
-            remaining_args,
-        )
+        return (name, command.load() if isinstance(command, DeferredCommand) else command, remaining_args)

@@ -34,9 +34,7 @@ class Rule(NamedTuple):
 
 def at_least(minimum: float, maximum: float = math.inf) -> Rule:
     """Returns a rule for a finite number in an inclusive range."""
-    description = f"at least {minimum:g}" + (
-        f" and at most {maximum:g}" if maximum < math.inf else ""
-    )
+    description = f"at least {minimum:g}" + (f" and at most {maximum:g}" if maximum < math.inf else "")
     return Rule(description, lambda number: minimum <= number <= maximum and number < math.inf)
 
 
@@ -96,9 +94,7 @@ def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> 
     fields_by_name = {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
     for name in table:
         if name not in fields_by_name:
-            raise ValueError(
-                f"unknown setting {prefix}{name}; valid settings: {', '.join(fields_by_name)}"
-            )
+            raise ValueError(f"unknown setting {prefix}{name}; valid settings: {', '.join(fields_by_name)}")
     for name, field in fields_by_name.items():
         if name not in table and field.default is MISSING and field.default_factory is MISSING:
             raise ValueError(f"{prefix}{name} is required")
@@ -118,10 +114,7 @@ def _validate_value(type_hint: Any, value: Any, prefix: str, default: object = M
     if is_dataclass(kind) and isinstance(value, dict):
         value = from_table(kind, value, f"{prefix}.")  # type: ignore[arg-type]
     elif kind is tuple and isinstance(value, list | tuple):
-        value = tuple(
-            _validate_value(item_types[0], item, f"{prefix}[{index}]")
-            for index, item in enumerate(value)
-        )
+        value = tuple(_validate_value(item_types[0], item, f"{prefix}[{index}]") for index, item in enumerate(value))
     elif kind is dict and isinstance(value, dict):
         value = {
             _validate_value(item_types[0], name, f"a key in {prefix}"): _validate_value(
@@ -129,9 +122,7 @@ def _validate_value(type_hint: Any, value: Any, prefix: str, default: object = M
             )
             for name, item in value.items()
         }
-    elif (kind, type(value)) in ((float, int), (Path, str)) or (
-        issubclass(kind, StrEnum) and value in tuple(kind)
-    ):
+    elif (kind, type(value)) in ((float, int), (Path, str)) or (issubclass(kind, StrEnum) and value in tuple(kind)):
         value = kind(value)
     elif COERCE_TO_STRING in rules and isinstance(value, int):
         value = json.dumps(value)

@@ -17,9 +17,6 @@ def allow_connections(count: int) -> int:
     if soft_limit == resource.RLIM_INFINITY:
         return count
     desired_limit = 2 * count + RESERVED_DESCRIPTORS
-    limit = max(
-        soft_limit,
-        desired_limit if hard_limit == resource.RLIM_INFINITY else min(desired_limit, hard_limit),
-    )
+    limit = max(soft_limit, desired_limit if hard_limit == resource.RLIM_INFINITY else min(desired_limit, hard_limit))
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
     return min(count, max(0, limit - RESERVED_DESCRIPTORS))

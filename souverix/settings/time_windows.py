@@ -110,6 +110,4 @@ def _parse_window(text: str) -> _Window | None:
     start_minute, end_minute = (60 * int(match[group]) + int(match[group + 1]) for group in (3, 5))
     if start_minute == end_minute or end_minute > _DAY_MINUTES:
         return None
-    return _Window(
-        days, start_minute, end_minute if end_minute > start_minute else end_minute + _DAY_MINUTES
-    )
+    return _Window(days, start_minute, end_minute if end_minute > start_minute else end_minute + _DAY_MINUTES)

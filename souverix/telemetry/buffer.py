@@ -52,9 +52,7 @@ class Buffer:
         max_bytes: The maximum disk usage of `directory`.
     """
 
-    def __init__(
-        self, signal: str, send: Callable[[bytes], None], directory: Path | None, max_bytes: int
-    ) -> None:
+    def __init__(self, signal: str, send: Callable[[bytes], None], directory: Path | None, max_bytes: int) -> None:
         self._signal = signal
         self._send = send
         self._directory = directory
@@ -77,10 +75,7 @@ class Buffer:
         """Adds a serialised request."""
         compressed_request = zlib.compress(request)
         with self._changed:
-            self._append(
-                self._store(compressed_request)
-                or _Request(compressed_request, len(compressed_request))
-            )
+            self._append(self._store(compressed_request) or _Request(compressed_request, len(compressed_request)))
             self._changed.notify_all()
 
     def close(self, timeout_s: float) -> None:
@@ -91,10 +86,7 @@ class Buffer:
             self._changed.notify_all()
 
     def _store(self, compressed_request: bytes) -> _Request | None:
-        if (
-            self._directory is None
-            or _disk_usage_bytes(len(compressed_request)) > self._max_bytes[True]
-        ):
+        if self._directory is None or _disk_usage_bytes(len(compressed_request)) > self._max_bytes[True]:
             return None
         self._last_number += 1
         path = self._directory / f"{self._last_number:012}"
@@ -112,10 +104,7 @@ class Buffer:
         self._used_bytes[is_on_disk] += request.size_bytes
         while self._used_bytes[is_on_disk] > self._max_bytes[is_on_disk]:
             if not self._dropped_count:
-                _log.warning(
-                    "telemetry buffer is full; dropping the oldest data",
-                    extra={"signal": self._signal},
-                )
+                _log.warning("telemetry buffer is full; dropping the oldest data", extra={"signal": self._signal})
             self._dropped_count += 1
             self._remove(
                 next(
@@ -161,9 +150,7 @@ class Buffer:
         """
         content = request.content
         try:
-            self._send(
-                zlib.decompress(content.read_bytes() if isinstance(content, Path) else content)
-            )
+            self._send(zlib.decompress(content.read_bytes() if isinstance(content, Path) else content))
         except ReceiverUnavailable as error:
             return str(error)
         except (RequestRejected, OSError, zlib.error) as error:
@@ -177,10 +164,7 @@ class Buffer:
     def _record_outcome(self, failure: str) -> None:
         """Logs when the receiver becomes unavailable and when it recovers."""
         if failure and not self._is_failing:
-            _log.warning(
-                "telemetry receiver unavailable; buffering",
-                extra={"signal": self._signal, "cause": failure},
-            )
+            _log.warning("telemetry receiver unavailable; buffering", extra={"signal": self._signal, "cause": failure})
         elif self._is_failing and not failure:
             _log.info(
                 "telemetry receiver available again",

@@ -14,9 +14,7 @@ from contextvars import ContextVar
 #: Name of the metadata entries and fields that carry a context.
 TRACEPARENT = "traceparent"
 
-_TRACEPARENT_PATTERN = re.compile(
-    r"([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?"
-)
+_TRACEPARENT_PATTERN = re.compile(r"([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
 
 #: The current task's trace context. Set when a `Span` is entered.
 CURRENT: ContextVar[str] = ContextVar("souverix_trace", default="")

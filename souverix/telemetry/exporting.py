@@ -47,10 +47,7 @@ STOP_TIMEOUT_S = 5.0
 
 
 def start(
-    settings: TelemetrySettings,
-    service_name: str,
-    resource: Mapping[str, str],
-    directory: Path | None,
+    settings: TelemetrySettings, service_name: str, resource: Mapping[str, str], directory: Path | None
 ) -> Telemetry:
     """Starts the exporters enabled in `settings`. The arguments are the same as for `startup.start`.
 
@@ -72,17 +69,11 @@ def start(
         if settings.endpoint:
             from souverix.telemetry import otlp
 
-            span_exporter, metric_exporter = otlp.new_exporters(
-                settings, directory and directory / "telemetry"
-            )
-            readers.append(
-                PeriodicExportingMetricReader(metric_exporter, settings.interval_s * 1000)
-            )
+            span_exporter, metric_exporter = otlp.new_exporters(settings, directory and directory / "telemetry")
+            readers.append(PeriodicExportingMetricReader(metric_exporter, settings.interval_s * 1000))
             sampler = ParentBased(TraceIdRatioBased(settings.sampling_ratio))
             traces = TracerProvider(sampler, otel_resource, shutdown_on_exit=False)
-            traces.add_span_processor(
-                BatchSpanProcessor(span_exporter, MAX_WAITING_SPANS, SPAN_DELAY_MS)
-            )
+            traces.add_span_processor(BatchSpanProcessor(span_exporter, MAX_WAITING_SPANS, SPAN_DELAY_MS))
             cleanup.callback(traces.shutdown)
             tracer = traces.get_tracer(SCOPE)
         meters = MeterProvider(readers, otel_resource, shutdown_on_exit=False)
@@ -101,9 +92,7 @@ def _serve_prometheus(settings: TelemetrySettings, cleanup: ExitStack) -> Metric
     try:
         server = ScrapeServer(address, settings.prometheus_allowed_networks)
     except OSError as error:
-        raise TelemetryUnavailable(
-            f"failed to listen on prometheus_address {address}: {error.strerror}"
-        ) from error
+        raise TelemetryUnavailable(f"failed to listen on prometheus_address {address}: {error.strerror}") from error
     server.set_app(prometheus_client.make_wsgi_app(registry))
     thread = threading.Thread(target=server.serve_forever, name="prometheus", daemon=True)
     thread.start()
@@ -116,9 +105,7 @@ def _serve_prometheus(settings: TelemetrySettings, cleanup: ExitStack) -> Metric
 class _RecordedSpan(Span):
     def __init__(self, span: trace.Span) -> None:
         context = span.get_span_context()
-        super().__init__(
-            f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
-        )
+        super().__init__(f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}")
         self._span = span
         self._has_failed = False
 
@@ -143,9 +130,7 @@ class _RecordedSpan(Span):
 class _ExportingTelemetry(Telemetry):
     is_on = True
 
-    def __init__(
-        self, meter: metrics.Meter, tracer: trace.Tracer | None, stop: Callable[[], None]
-    ) -> None:
+    def __init__(self, meter: metrics.Meter, tracer: trace.Tracer | None, stop: Callable[[], None]) -> None:
         """Without a tracer, only metrics are recorded."""
         self._meter = meter
         self._tracer = tracer
@@ -164,13 +149,9 @@ class _ExportingTelemetry(Telemetry):
             return super().span(name, parent=parent)
         parent_context, context = parent or CURRENT.get(), Context()
         if parent_context:
-            context = trace.set_span_in_context(
-                trace.NonRecordingSpan(_parse_span_context(parent_context)), context
-            )
+            context = trace.set_span_in_context(trace.NonRecordingSpan(_parse_span_context(parent_context)), context)
         span_links = [trace.Link(_parse_span_context(link)) for link in links]
-        return _RecordedSpan(
-            self._tracer.start_span(name, context, trace.SpanKind[kind], attributes, span_links)
-        )
+        return _RecordedSpan(self._tracer.start_span(name, context, trace.SpanKind[kind], attributes, span_links))
 
     def instrument(self, metric: Metric) -> Instrument:
         definition = metric.name, metric.unit, metric.description
@@ -184,10 +165,7 @@ class _ExportingTelemetry(Telemetry):
 
     def gauge(self, metric: Metric, read: Callable[[], Iterable[Reading]]) -> None:
         def observe(_: CallbackOptions) -> Iterable[Observation]:
-            return [
-                Observation(value, _build_attributes(metric, attributes))
-                for value, *attributes in read()
-            ]
+            return [Observation(value, _build_attributes(metric, attributes)) for value, *attributes in read()]
 
         self._meter.create_observable_gauge(metric.name, [observe], metric.unit, metric.description)
 

@@ -44,18 +44,11 @@ _RETRYABLE_CODES = frozenset(
     }
 )
 _RETRYABLE_STATUSES = frozenset(
-    {
-        HTTPStatus.TOO_MANY_REQUESTS,
-        HTTPStatus.BAD_GATEWAY,
-        HTTPStatus.SERVICE_UNAVAILABLE,
-        HTTPStatus.GATEWAY_TIMEOUT,
-    }
+    {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
 )
 
 
-def new_exporters(
-    settings: TelemetrySettings, directory: Path | None
-) -> tuple[SpanExporter, MetricExporter]:
+def new_exporters(settings: TelemetrySettings, directory: Path | None) -> tuple[SpanExporter, MetricExporter]:
     """Creates the span and metric exporters, each with half of the buffer space. Raises `ImportError`."""
     url, timeout_s = settings.endpoint.rstrip("/"), EXPORT_TIMEOUT_S
     span_transport: Any
@@ -68,20 +61,13 @@ def new_exporters(
         span_transport = OTLPSpanExporter(url, channel_options=options)
         metric_transport = OTLPMetricExporter(url, channel_options=options)
         send_spans = partial(_export_grpc, span_transport, ExportTraceServiceRequest.FromString)
-        send_metrics = partial(
-            _export_grpc, metric_transport, ExportMetricsServiceRequest.FromString
-        )
+        send_metrics = partial(_export_grpc, metric_transport, ExportMetricsServiceRequest.FromString)
     else:
         from opentelemetry.exporter.otlp.proto.http import metric_exporter, trace_exporter
 
         span_transport = trace_exporter.OTLPSpanExporter(f"{url}/v1/traces", timeout=timeout_s)
-        metric_transport = metric_exporter.OTLPMetricExporter(
-            f"{url}/v1/metrics", timeout=timeout_s
-        )
-        send_spans, send_metrics = (
-            partial(_export_http, span_transport),
-            partial(_export_http, metric_transport),
-        )
+        metric_transport = metric_exporter.OTLPMetricExporter(f"{url}/v1/metrics", timeout=timeout_s)
+        send_spans, send_metrics = (partial(_export_http, span_transport), partial(_export_http, metric_transport))
 
     def create_buffer(signal: str, send: Callable[[bytes], None]) -> Buffer:
         max_bytes = int(settings.buffer_mib * 1024 * 1024 / 2)
@@ -95,9 +81,7 @@ def new_exporters(
 
 def _export_grpc(exporter: Any, parse: Callable[[bytes], Any], request: bytes) -> None:
     try:
-        exporter._client.Export(
-            parse(request), metadata=exporter._headers, timeout=EXPORT_TIMEOUT_S
-        )
+        exporter._client.Export(parse(request), metadata=exporter._headers, timeout=EXPORT_TIMEOUT_S)
     except grpc.RpcError as error:
         error_type = ReceiverUnavailable if error.code() in _RETRYABLE_CODES else RequestRejected
         raise error_type(f"{error.code().name}: {error.details()}") from error

@@ -30,8 +30,7 @@ class TelemetrySettings:
 
     #: URL of the OTLP receiver. If empty, OTLP export is disabled.
     endpoint: Annotated[
-        str,
-        Rule("a URL such as http://127.0.0.1:4317; remote hosts require https://", _is_endpoint),
+        str, Rule("a URL such as http://127.0.0.1:4317; remote hosts require https://", _is_endpoint)
     ] = ""
     #: OTLP transport protocol.
     protocol: Annotated[str, one_of("grpc", "http/protobuf")] = "grpc"
@@ -41,17 +40,13 @@ class TelemetrySettings:
     prometheus_address: Address = ""
     #: Remote addresses or networks that may scrape metrics. If empty, `prometheus_address` must be a loopback address.
     prometheus_allowed_networks: Annotated[
-        tuple[
-            Annotated[str, Rule("an IP address, or a network such as 10.0.0.0/8", _is_network)], ...
-        ],
-        max_entries(64),
+        tuple[Annotated[str, Rule("an IP address, or a network such as 10.0.0.0/8", _is_network)], ...], max_entries(64)
     ] = ()
     #: Service name in traces and metrics. Defaults to the name of the binary.
     service_name: str = ""
     #: Additional OpenTelemetry resource attributes.
     resource_attributes: Annotated[
-        tuple[Annotated[str, Rule("NAME=VALUE", lambda pair: pair.find("=") > 0)], ...],
-        max_entries(64),
+        tuple[Annotated[str, Rule("NAME=VALUE", lambda pair: pair.find("=") > 0)], ...], max_entries(64)
     ] = ()
     #: Interval between metric exports, in seconds. Gauges are sampled at the same interval.
     interval_s: Annotated[float, at_least(0.1, 3600)] = 15.0

@@ -12,10 +12,7 @@ from souverix.telemetry.settings import TelemetrySettings
 
 
 def start(
-    settings: TelemetrySettings,
-    service_name: str,
-    resource: Mapping[str, str],
-    directory: Path | None = None,
+    settings: TelemetrySettings, service_name: str, resource: Mapping[str, str], directory: Path | None = None
 ) -> Telemetry:
     """Starts telemetry, or returns `NOOP_TELEMETRY` if it is disabled. Raises `TelemetryUnavailable`.
 

@@ -53,10 +53,7 @@ def _render(templates: dict[str, str], context: dict[str, Any]) -> dict[str, str
 
 def main() -> None:
     """Handles the changes on standard input."""
-    for module in (
-        "bz2",
-        "gzip",
-    ):  # `tarfile` imports these lazily, which a confined process cannot do.
+    for module in ("bz2", "gzip"):  # `tarfile` imports these lazily, which a confined process cannot do.
         importlib.import_module(module)
     with Path(sys.argv[1]).open("rb") as archive:
         confine()

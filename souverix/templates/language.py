@@ -14,15 +14,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NoReturn
 
-from jinja2 import (
-    StrictUndefined,
-    Template,
-    TemplateSyntaxError,
-    Undefined,
-    UndefinedError,
-    meta,
-    nodes,
-)
+from jinja2 import StrictUndefined, Template, TemplateSyntaxError, Undefined, UndefinedError, meta, nodes
 from jinja2.exceptions import SecurityError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
@@ -61,8 +53,7 @@ class _Multiline:
 
     def _reject(self, *_: object) -> NoReturn:
         raise _SafeError(
-            f"{self._path} contains a line break or another control character; remove it, or use the "
-            "multiline filter"
+            f"{self._path} contains a line break or another control character; remove it, or use the multiline filter"
         )
 
     __repr__ = __getitem__ = __add__ = __radd__ = __lt__ = __gt__ = _reject
@@ -91,9 +82,7 @@ class _Environment(ImmutableSandboxedEnvironment):
 
     def getattr(self, obj: Any, attribute: str) -> Any:
         # A field may have the name of a method, such as `keys` or `update`.
-        if isinstance(obj, _Fields) and (
-            attribute in obj or attribute not in ("get", "items", "keys", "values")
-        ):
+        if isinstance(obj, _Fields) and (attribute in obj or attribute not in ("get", "items", "keys", "values")):
             return self.getitem(obj, attribute)
         return super().getattr(obj, attribute)
 
@@ -117,9 +106,7 @@ def render_templates(templates: dict[str, str], context: dict[str, Any] | None) 
         try:
             template, label_names = _compile(source)
             labels.update(label_names)
-            texts.append(
-                _join_with_limit(template.generate(variables), remaining_bytes) if context else ""
-            )
+            texts.append(_join_with_limit(template.generate(variables), remaining_bytes) if context else "")
             remaining_bytes -= len(texts[-1].encode())
         except Exception as error:  # noqa: BLE001 a template can raise anything
             return {"error": _format_error(path, error)[:_MAX_MESSAGE]}
@@ -149,9 +136,7 @@ def _join_with_limit(chunks: Iterator[str], max_bytes: int) -> str:
 
 def _validate_template(tree: nodes.Template) -> None:
     for node in tree.find_all((nodes.Extends, nodes.Include, nodes.Import, nodes.FromImport)):
-        raise TemplateSyntaxError(
-            "a template cannot include, import or extend other templates", node.lineno
-        )
+        raise TemplateSyntaxError("a template cannot include, import or extend other templates", node.lineno)
     names = list(tree.find_all(nodes.Name))
     # Jinja2 also reports conditionally assigned variables as undeclared.
     known_names = {"values", "labels", "node", *(name.name for name in names if name.ctx != "load")}
@@ -195,10 +180,7 @@ def _wrap_value(value: Any, path: str) -> Any:
     match value:
         case dict():
             fields = _Fields(
-                (
-                    _wrap_value(name, f"a key in {path}"),
-                    _wrap_value(item, f"{path}.{_escape_control_characters(name)}"),
-                )
+                (_wrap_value(name, f"a key in {path}"), _wrap_value(item, f"{path}.{_escape_control_characters(name)}"))
                 for name, item in value.items()
             )
             fields._path = path
@@ -260,6 +242,4 @@ def _format_value(value: Any) -> str:
         return "true" if value else "false"
     if isinstance(value, str | int | float | Undefined | _Multiline):
         return str(value)
-    raise _SafeError(
-        "only strings, numbers and booleans can be printed; use a loop, or the join or tojson filter"
-    )
+    raise _SafeError("only strings, numbers and booleans can be printed; use a loop, or the join or tojson filter")

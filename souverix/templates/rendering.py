@@ -48,9 +48,7 @@ class RenderedFiles:
     labels: tuple[str, ...]
 
 
-def render(
-    templates: Mapping[str, str], values: Mapping[str, Any], labels: Mapping[str, str]
-) -> RenderedFiles:
+def render(templates: Mapping[str, str], values: Mapping[str, Any], labels: Mapping[str, str]) -> RenderedFiles:
     """Renders templates, keyed by output path. Rendering is deterministic.
 
     `labels` includes the built-in `NODE_LABELS`. Blocks while the subprocess runs. Raises TemplateError.
@@ -59,9 +57,7 @@ def render(
         return RenderedFiles({}, ())
     response = _query_sandbox(templates, build_context(values, labels))
     # Use the caller's paths, so that the subprocess cannot add files.
-    return RenderedFiles(
-        dict(zip(sorted(templates), response["texts"], strict=True)), tuple(response["labels"])
-    )
+    return RenderedFiles(dict(zip(sorted(templates), response["texts"], strict=True)), tuple(response["labels"]))
 
 
 def build_context(values: Mapping[str, Any], labels: Mapping[str, str]) -> dict[str, Any]:
@@ -88,16 +84,13 @@ def _query_sandbox(templates: Mapping[str, str], context: dict[str, Any] | None)
     # Sort the keys, because the field order of a protobuf Struct differs between processes.
     request = json.dumps({"templates": dict(templates), "context": context}, sort_keys=True)
     try:
-        exit_code, output = run_sandbox(
-            ["souverix.templates.sandbox"], request.encode(), _TIMEOUT_S
-        )
+        exit_code, output = run_sandbox(["souverix.templates.sandbox"], request.encode(), _TIMEOUT_S)
         response = json.loads(output) if exit_code == 0 else None
     except (OSError, ValueError) as error:
         raise RendererFailed(f"the template renderer failed: {error}") from error
     if exit_code == -signal.SIGXCPU:
         raise TemplateError(
-            f"rendering the templates exceeded the CPU time limit of {MAX_CPU_TIME_S} s; check "
-            "for long loops"
+            f"rendering the templates exceeded the CPU time limit of {MAX_CPU_TIME_S} s; check for long loops"
         )
     if response is None:
         raise RendererFailed(f"the template renderer exited with code {exit_code}")
@@ -111,11 +104,7 @@ def run_sandbox(arguments: Sequence[str], request: bytes, timeout_s: float) -> t
 
     `arguments` starts with the module's name, and `request` is its standard input. It is killed after `timeout_s`.
     """
-    inherited_variables = {
-        "LD_LIBRARY_PATH",
-        "PYTHONPATH",
-        "PYTHONDONTWRITEBYTECODE",
-    } & os.environ.keys()
+    inherited_variables = {"LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE"} & os.environ.keys()
     with subprocess.Popen(
         (sys.executable, "-P", "-m", *arguments),
         stdin=subprocess.PIPE,

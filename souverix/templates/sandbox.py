@@ -20,14 +20,7 @@ _MAX_MEMORY_BYTES: Final = 128 * 2**20
 """About ten times what the interpreter needs, yet briefly available even on the smallest nodes."""
 
 #: Imported in advance, because Jinja2 and Python load them lazily and the confined process cannot open files.
-_LATE_IMPORTS: Final = (
-    "encodings.unicode_escape",
-    "html",
-    "jinja2.debug",
-    "pprint",
-    "textwrap",
-    "unicodedata",
-)
+_LATE_IMPORTS: Final = ("encodings.unicode_escape", "html", "jinja2.debug", "pprint", "textwrap", "unicodedata")
 
 
 def confine() -> None:

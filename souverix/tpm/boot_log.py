@@ -156,9 +156,7 @@ def _replay(events: Sequence[_Event], quoted_values: Sequence[bytes]) -> Measure
         if pcr == PROGRAMS_PCR and digest not in _NON_PROGRAM_DIGESTS:
             program_data.setdefault(digest, data)
     lacks_exit_events = _matches_quote(
-        PARTITIONS_PCR,
-        [*digests[PARTITIONS_PCR], *_EXIT_BOOT_SERVICES],
-        quoted_values[PARTITIONS_PCR],
+        PARTITIONS_PCR, [*digests[PARTITIONS_PCR], *_EXIT_BOOT_SERVICES], quoted_values[PARTITIONS_PCR]
     )
     if lacks_exit_events:
         digests[PARTITIONS_PCR] += _EXIT_BOOT_SERVICES
@@ -170,9 +168,7 @@ def _replay(events: Sequence[_Event], quoted_values: Sequence[bytes]) -> Measure
     mismatched_pcrs = [pcr for pcr in range(len(quoted_values)) if pcr not in matching_pcrs]
     state, message = _classify_log(events, mismatched_pcrs, modified_events)
     if lacks_exit_events:
-        message += (
-            "; the two ExitBootServices events are missing, which is normal for some firmware"
-        )
+        message += "; the two ExitBootServices events are missing, which is normal for some firmware"
     boot = MeasuredBoot(log_state=state, message=message, matching_pcrs=matching_pcrs)
     if SECURE_BOOT_PCR in matching_pcrs:
         boot.secure_boot = _find_secure_boot_state(digests[SECURE_BOOT_PCR])
@@ -231,9 +227,7 @@ def _classify_mismatch(
 def _fill_programs(boot: MeasuredBoot, program_data: Mapping[bytes, bytes]) -> None:
     """Adds the EFI programs, given their event data by digest. Raises `_UnusableLog` if there are too many."""
     if len(program_data) > MAX_PROGRAMS:
-        raise _UnusableLog(
-            BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_PROGRAMS} EFI programs"
-        )
+        raise _UnusableLog(BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_PROGRAMS} EFI programs")
     for digest, data in program_data.items():
         program = f"sha256:{digest.hex()}"
         boot.programs.append(program)
@@ -259,9 +253,7 @@ def _find_secure_boot_state(digests: Sequence[bytes]) -> SecureBootState:
     """Returns the first Secure Boot state measured before the separator, when only the firmware has run."""
     if _SHIM_VALIDATION_DISABLED in digests:
         return SECURE_BOOT_STATE_OFF
-    first_digest = next(
-        (digest for digest in digests if digest in _SECURE_BOOT or digest in _SEPARATORS), b""
-    )
+    first_digest = next((digest for digest in digests if digest in _SECURE_BOOT or digest in _SEPARATORS), b"")
     return _SECURE_BOOT.get(first_digest, SECURE_BOOT_STATE_UNSPECIFIED)
 
 
@@ -278,10 +270,7 @@ def _extend_pcr(value: bytes, digests: Iterable[bytes]) -> bytes:
 
 
 def _format_pcrs(pcrs: Iterable[int]) -> str:
-    return ", ".join(
-        f"PCR {pcr} ({FIRMWARE_PCRS[pcr]})" if pcr < len(FIRMWARE_PCRS) else f"PCR {pcr}"
-        for pcr in pcrs
-    )
+    return ", ".join(f"PCR {pcr} ({FIRMWARE_PCRS[pcr]})" if pcr < len(FIRMWARE_PCRS) else f"PCR {pcr}" for pcr in pcrs)
 
 
 def _parse_events(log: bytes) -> Iterator[_Event]:
@@ -292,9 +281,7 @@ def _parse_events(log: bytes) -> Iterator[_Event]:
         while offset < len(log):
             event_number += 1
             if event_number > MAX_EVENTS:
-                raise _UnusableLog(
-                    BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_EVENTS} events"
-                )
+                raise _UnusableLog(BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_EVENTS} events")
             pcr, event_type, digest_count = _EVENT.unpack_from(log, offset)
             offset, digest = offset + _EVENT.size, None
             for _ in range(digest_count if digest_count <= len(digest_sizes) else 0):

@@ -28,19 +28,11 @@ MAX_EXTENSIONS: Final = 32
 MAX_PARSED_EXTENSION_BYTES: Final = 256
 
 _HASHES: Final = {
-    algorithm.name: algorithm
-    for algorithm in (hashes.SHA1(), hashes.SHA256(), hashes.SHA384(), hashes.SHA512())
+    algorithm.name: algorithm for algorithm in (hashes.SHA1(), hashes.SHA256(), hashes.SHA384(), hashes.SHA512())
 }
 
 #: asn1crypto has no exception type of its own, and raises all of these for malformed input.
-_PARSE_ERRORS: Final = (
-    ValueError,
-    TypeError,
-    LookupError,
-    AttributeError,
-    OverflowError,
-    RecursionError,
-)
+_PARSE_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +77,7 @@ class TpmCertificate(Certificate):
         try:
             return _parse_general_names(_parse_extension(self.alternative_names_extension) or ())
         except _PARSE_ERRORS as error:
-            raise CertificateError(
-                "the certificate's alternative names are malformed or too large"
-            ) from error
+            raise CertificateError("the certificate's alternative names are malformed or too large") from error
 
     def to_pem(self) -> str:
         """Returns the original bytes in PEM format."""
@@ -109,9 +99,7 @@ def parse_certificate(data: bytes) -> TpmCertificate:
 def parse_pem_certificates(data: bytes) -> list[TpmCertificate]:
     """Parses one or more PEM certificates, skipping duplicates and other content. Raises `CertificateError`."""
     try:
-        blocks = [
-            der for label, _, der in pem.unarmor(data, multiple=True) if label == "CERTIFICATE"
-        ]
+        blocks = [der for label, _, der in pem.unarmor(data, multiple=True) if label == "CERTIFICATE"]
     except ValueError as error:
         raise CertificateError("the PEM encoding is missing or malformed") from error
     if not blocks:
@@ -155,15 +143,9 @@ def _parse_certificate(der: bytes) -> TpmCertificate:
         is_ca=constraints is not None and bool(constraints["ca"].native),
         max_path_length=None if constraints is None else constraints["path_len_constraint"].native,
         key_usages=None if usages is None else frozenset(usages.native),
-        extended_key_usages=(
-            None
-            if extended_usages is None
-            else frozenset(usage.dotted for usage in extended_usages)
-        ),
+        extended_key_usages=(None if extended_usages is None else frozenset(usage.dotted for usage in extended_usages)),
         critical_extensions=frozenset(
-            extension["extn_id"].dotted
-            for extension in extensions.values()
-            if extension["critical"].native
+            extension["extn_id"].dotted for extension in extensions.values() if extension["critical"].native
         ),
         name_constraints=None if subtrees is None else _parse_name_constraints(subtrees),
         alternative_names_extension=extensions.get("subject_alt_name"),
@@ -175,9 +157,7 @@ def _parse_extension(extension: x509.Extension | None) -> Any:
         return None
     name, value = extension["extn_id"].native, extension["extn_value"]
     if len(value.contents) > MAX_PARSED_EXTENSION_BYTES:
-        raise CertificateError(
-            f"the certificate's {name} extension is larger than {MAX_PARSED_EXTENSION_BYTES} bytes"
-        )
+        raise CertificateError(f"the certificate's {name} extension is larger than {MAX_PARSED_EXTENSION_BYTES} bytes")
     return value.parsed
 
 
@@ -193,8 +173,7 @@ def _parse_name(name: x509.Name) -> Name:
     if len(name.chosen.contents) > MAX_NAME_BYTES:
         raise CertificateError(f"the certificate has a name longer than {MAX_NAME_BYTES} bytes")
     return Name.from_attributes(
-        [(attribute["type"].dotted, attribute["value"].native) for attribute in part]
-        for part in name.chosen
+        [(attribute["type"].dotted, attribute["value"].native) for attribute in part] for part in name.chosen
     )
 
 
@@ -222,9 +201,7 @@ def _parse_time(time: x509.Time) -> datetime:
     return value.astimezone(UTC)
 
 
-def _parse_signature(
-    algorithm: algos.SignedDigestAlgorithm, signed_data: bytes, value: bytes
-) -> Signature:
+def _parse_signature(algorithm: algos.SignedDigestAlgorithm, signed_data: bytes, value: bytes) -> Signature:
     try:
         hash_algorithm = _HASHES[algorithm.hash_algo]
         rsa_padding = {

@@ -37,8 +37,7 @@ _CAUSES = {
     0x100: _DISABLED_MESSAGE,
     0x101: "the TPM failed its self-test; power-cycle the machine, and replace the TPM if the error persists",
     0x921: (
-        "the TPM is locked out after too many wrong passwords; wait, or run: tpm2_dictionarylockout "
-        "--clear-lockout"
+        "the TPM is locked out after too many wrong passwords; wait, or run: tpm2_dictionarylockout --clear-lockout"
     ),
 }
 
@@ -90,11 +89,7 @@ class Connection:
         self._loaded_handles: set[int] = set()
 
     def call(
-        self,
-        command: IntEnum,
-        handles: Sequence[int] = (),
-        parameters: bytes = b"",
-        sessions: Sequence[int] = (),
+        self, command: IntEnum, handles: Sequence[int] = (), parameters: bytes = b"", sessions: Sequence[int] = ()
     ) -> Reader:
         """Runs a command and returns a reader for its response parameters.
 
@@ -108,11 +103,7 @@ class Connection:
         return Reader(response.read_bytes(response.read_uint(4))) if sessions else response
 
     def load(
-        self,
-        command: Command,
-        handles: Sequence[int] = (),
-        parameters: bytes = b"",
-        sessions: Sequence[int] = (),
+        self, command: Command, handles: Sequence[int] = (), parameters: bytes = b"", sessions: Sequence[int] = ()
     ) -> int:
         """Runs a `command` that loads an object or session, and returns the handle. See `call` for the arguments.
 
@@ -125,10 +116,7 @@ class Connection:
     def create_primary(self, template: bytes) -> int:
         """Loads the key that the TPM derives from the template and its endorsement seed."""
         return self.load(
-            Command.CREATE_PRIMARY,
-            [ENDORSEMENT_HIERARCHY],
-            encode_create_parameters(template),
-            [PASSWORD],
+            Command.CREATE_PRIMARY, [ENDORSEMENT_HIERARCHY], encode_create_parameters(template), [PASSWORD]
         )
 
     def read_public(self, handle: int) -> bytes:
@@ -137,9 +125,7 @@ class Connection:
 
     def get_capability(self, capability: Capability, first_property: int, count: int) -> Reader:
         """Runs TPM2_GetCapability, and returns a reader for a list of up to `count` entries."""
-        response = self.call(
-            Command.GET_CAPABILITY, (), struct.pack(">III", capability, first_property, count)
-        )
+        response = self.call(Command.GET_CAPABILITY, (), struct.pack(">III", capability, first_property, count))
         response.read_bytes(5)  # Skip the moreData and capability fields.
         return response
 
@@ -160,15 +146,11 @@ class Connection:
             for handle in self.list_handles(first_handle, 64):
                 self.call(Command.FLUSH_CONTEXT, (), handle.to_bytes(4))
 
-    def _run(
-        self, command: IntEnum, handles: Sequence[int], parameters: bytes, sessions: Sequence[int]
-    ) -> Reader:
+    def _run(self, command: IntEnum, handles: Sequence[int], parameters: bytes, sessions: Sequence[int]) -> Reader:
         body = b"".join(handle.to_bytes(4) for handle in handles)
         if sessions:
             # Empty nonce, continueSession set, empty password.
-            authorization_area = b"".join(
-                struct.pack(">IHBH", session, 0, 1, 0) for session in sessions
-            )
+            authorization_area = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
             body += len(authorization_area).to_bytes(4) + authorization_area
         body += parameters
         tag = _SESSIONS if sessions else _NO_SESSIONS
@@ -188,9 +170,7 @@ class Connection:
         # If bit 7 is set, the code also identifies the offending argument. Mask that part out.
         base_code = code & 0xBF if code & 0x80 else code
         cause = _CAUSES.get(base_code, f"run `tpm2_rc_decode {code:#x}` for details")
-        return TpmCommandError(
-            f"the TPM at {self._path} rejected {command.name} ({code:#x}): {cause}", base_code
-        )
+        return TpmCommandError(f"the TPM at {self._path} rejected {command.name} ({code:#x}): {cause}", base_code)
 
     def _remaining_s(self) -> float:
         if (remaining_s := self._deadline_s - time.monotonic()) <= 0:
@@ -251,9 +231,7 @@ def _open(path: Path, timeout_s: float) -> int:
         raise OSError("the path is neither a character device nor a socket")
     with socket.socket(socket.AF_UNIX) as stream:
         # swtpm serves one client at a time. With Python's own timeout, connect() would not wait for its turn.
-        stream.setsockopt(
-            socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", int(timeout_s) + 1, 0)
-        )
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", int(timeout_s) + 1, 0))
         stream.connect(str(path))
         return stream.detach()
 
@@ -263,10 +241,7 @@ def _describe_error(path: Path, error: Exception, timeout_s: float) -> str:
         case FileNotFoundError():
             return f"no TPM found at {path}; check the path, and that the TPM is enabled in the firmware setup"
         case PermissionError(errno=errno.EPERM):
-            return (
-                f"this service is not allowed to open the TPM at {path}; add DeviceAllow={path} to "
-                "its systemd unit"
-            )
+            return f"this service is not allowed to open the TPM at {path}; add DeviceAllow={path} to its systemd unit"
         case PermissionError():
             return f"permission denied opening the TPM at {path}; add the user to the device's group, usually tss"
         case TimeoutError() | BlockingIOError():

@@ -53,6 +53,4 @@ def _new_seed(public: Public) -> tuple[bytes, bytes]:
     point = pack_ecc_point(ephemeral_key.public_key())
     x_coordinates = Reader(point).read_tpm2b() + Reader(pack_ecc_point(public.key)).read_tpm2b()
     shared_secret = ephemeral_key.exchange(ec.ECDH(), public.key)
-    return hashlib.new(
-        public.hash_name, _FIRST_ROUND + shared_secret + _LABEL + x_coordinates
-    ).digest(), point
+    return hashlib.new(public.hash_name, _FIRST_ROUND + shared_secret + _LABEL + x_coordinates).digest(), point

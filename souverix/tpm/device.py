@@ -14,14 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from souverix.tasks import is_on_event_loop
-from souverix.tpm.connection import (
-    PASSWORD,
-    Capability,
-    Command,
-    Connection,
-    encode_create_parameters,
-    open_connection,
-)
+from souverix.tpm.connection import PASSWORD, Capability, Command, Connection, encode_create_parameters, open_connection
 from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmCommandError, TpmUnavailableError
 from souverix.tpm.structures import (
     HASH_IDS,
@@ -37,13 +30,7 @@ from souverix.tpm.structures import (
     pack_tpm2b,
     pack_uint16,
 )
-from souverix.tpm.templates import (
-    ENDORSEMENT_HIERARCHY,
-    ENDORSEMENT_PROFILES,
-    PARENT,
-    EndorsementProfile,
-    key_template,
-)
+from souverix.tpm.templates import ENDORSEMENT_HIERARCHY, ENDORSEMENT_PROFILES, PARENT, EndorsementProfile, key_template
 
 T = TypeVar("T")
 
@@ -131,25 +118,17 @@ class Tpm:
                 name: _read_certificate(connection, profile.certificate_index)
                 for name, profile in ENDORSEMENT_PROFILES.items()
             }
-            for name in [
-                name for name, certificate in certificates.items() if certificate
-            ] or certificates:
+            for name in [name for name, certificate in certificates.items() if certificate] or certificates:
                 try:
                     handle = self._load_endorsement_key(connection, ENDORSEMENT_PROFILES[name])
                 except TpmCommandError as error:
                     if error.code in _UNSUPPORTED_ERROR_CODES:
                         continue
                     raise
-                keys.append(
-                    EndorsementKey(
-                        Public.parse(connection.read_public(handle)), certificates[name], name
-                    )
-                )
+                keys.append(EndorsementKey(Public.parse(connection.read_public(handle)), certificates[name], name))
                 connection.unload(handle)
         if not keys:
-            raise TpmUnavailableError(
-                f"the TPM at {self.path} has no RSA 2048, P-256 or P-384 endorsement key"
-            )
+            raise TpmUnavailableError(f"the TPM at {self.path} has no RSA 2048, P-256 or P-384 endorsement key")
         return keys
 
     def read_intermediate_certificates(self) -> bytes:
@@ -173,9 +152,7 @@ class Tpm:
                 Command.CREATE, [parent], encode_create_parameters(key_template(kind)), [PASSWORD]
             )
             private_area, public_area = response.read_tpm2b(), Public.parse(response.read_tpm2b())
-            return WrappedKey(
-                public_area, private_area, Public.parse(connection.read_public(parent)).name
-            )
+            return WrappedKey(public_area, private_area, Public.parse(connection.read_public(parent)).name)
 
     def check(self, key: WrappedKey) -> None:
         """Loads a key to check that it is still usable."""
@@ -186,35 +163,25 @@ class Tpm:
         """Signs a SHA-256 digest with ECDSA, and returns the DER signature."""
         with self._connect() as connection:
             parameters = pack_tpm2b(digest) + pack_uint16(NULL) + _NO_TICKET
-            response = connection.call(
-                Command.SIGN, [self._load_key(connection, key)], parameters, [PASSWORD]
-            )
+            response = connection.call(Command.SIGN, [self._load_key(connection, key)], parameters, [PASSWORD])
             return der_signature(response.read_remaining())
 
     def ecdh(self, key: WrappedKey, peer: ec.EllipticCurvePublicKey) -> bytes:
         """Computes a 32-byte ECDH shared secret. The secret crosses the bus from the TPM to the CPU in plaintext."""
         with self._connect() as connection:
             point = pack_tpm2b(pack_ecc_point(peer))
-            response = connection.call(
-                Command.ECDH_ZGEN, [self._load_key(connection, key)], point, [PASSWORD]
-            )
+            response = connection.call(Command.ECDH_ZGEN, [self._load_key(connection, key)], point, [PASSWORD])
             return Reader(response.read_tpm2b()).read_tpm2b().rjust(32, b"\0")
 
     def certify(self, key: WrappedKey, attestation_key: WrappedKey, nonce: bytes) -> SignedAttest:
         """Certifies that `key` is in the same TPM as the attestation key. `nonce` is at most 32 bytes."""
         with self._connect() as connection:
             handles = [self._load_key(connection, key), self._load_key(connection, attestation_key)]
-            response = connection.call(
-                Command.CERTIFY, handles, pack_tpm2b(nonce) + pack_uint16(NULL), [PASSWORD] * 2
-            )
+            response = connection.call(Command.CERTIFY, handles, pack_tpm2b(nonce) + pack_uint16(NULL), [PASSWORD] * 2)
             return SignedAttest(response.read_tpm2b(), response.read_remaining())
 
     def activate(
-        self,
-        endorsement_key: EndorsementKey,
-        attestation_key: WrappedKey,
-        blob: bytes,
-        encrypted_seed: bytes,
+        self, endorsement_key: EndorsementKey, attestation_key: WrappedKey, blob: bytes, encrypted_seed: bytes
     ) -> bytes:
         """Decrypts and returns a secret that was encrypted with `make_credential`.
 
@@ -226,22 +193,12 @@ class Tpm:
         """
         profile = ENDORSEMENT_PROFILES[endorsement_key.type]
         with self._connect(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
-            handles = [
-                self._load_key(connection, attestation_key),
-                self._load_endorsement_key(connection, profile),
-            ]
-            sessions = [
-                PASSWORD,
-                _start_policy_session(connection, endorsement_key.public.hash_name, profile),
-            ]
+            handles = [self._load_key(connection, attestation_key), self._load_endorsement_key(connection, profile)]
+            sessions = [PASSWORD, _start_policy_session(connection, endorsement_key.public.hash_name, profile)]
             parameters = pack_tpm2b(blob) + pack_tpm2b(encrypted_seed)
-            return connection.call(
-                Command.ACTIVATE_CREDENTIAL, handles, parameters, sessions
-            ).read_tpm2b()
+            return connection.call(Command.ACTIVATE_CREDENTIAL, handles, parameters, sessions).read_tpm2b()
 
-    def quote(
-        self, attestation_key: WrappedKey, selection: Selection, nonce: bytes
-    ) -> SignedAttest:
+    def quote(self, attestation_key: WrappedKey, selection: Selection, nonce: bytes) -> SignedAttest:
         """Returns a signed quote of the selected PCRs. `nonce` is at most 32 bytes."""
         with self._connect() as connection:
             parameters = pack_tpm2b(nonce) + pack_uint16(NULL) + pack_pcr_selection(selection)
@@ -262,9 +219,7 @@ class Tpm:
             for bank, pcrs in selection.items():
                 remaining_pcrs = set(pcrs)
                 while remaining_pcrs:  # Each response contains at most eight values.
-                    response = connection.call(
-                        Command.PCR_READ, (), pack_pcr_selection({bank: remaining_pcrs})
-                    )
+                    response = connection.call(Command.PCR_READ, (), pack_pcr_selection({bank: remaining_pcrs}))
                     _, returned_pcrs, _ = (
                         response.read_uint(4),
                         response.read_pcr_selection().get(bank, ()),
@@ -339,10 +294,7 @@ class Tpm:
             )
         try:
             handle = connection.load(
-                Command.LOAD,
-                [parent],
-                pack_tpm2b(key.private) + pack_tpm2b(key.public.data),
-                [PASSWORD],
+                Command.LOAD, [parent], pack_tpm2b(key.private) + pack_tpm2b(key.public.data), [PASSWORD]
             )
         except TpmCommandError as error:
             if error.code != _INTEGRITY_ERROR_CODE:
@@ -360,19 +312,12 @@ def get_shared_tpm(path: Path) -> Tpm:
     return Tpm(path)
 
 
-def _start_policy_session(
-    connection: Connection, hash_name: str, profile: EndorsementProfile
-) -> int:
+def _start_policy_session(connection: Connection, hash_name: str, profile: EndorsementProfile) -> int:
     """Starts a policy session that authorizes use of the endorsement key.
 
     The P-384 key would also accept an empty password, but then each power failure would count towards a lockout.
     """
-    parameters = (
-        pack_tpm2b(os.urandom(16))
-        + pack_tpm2b(b"")
-        + _POLICY_SESSION
-        + pack_uint16(NULL, HASH_IDS[hash_name])
-    )
+    parameters = pack_tpm2b(os.urandom(16)) + pack_tpm2b(b"") + _POLICY_SESSION + pack_uint16(NULL, HASH_IDS[hash_name])
     session = connection.load(Command.START_AUTH_SESSION, [_NO_HANDLE] * 2, parameters)
     no_limits = pack_tpm2b(b"") * 3 + bytes(4)
     connection.call(Command.POLICY_SECRET, [ENDORSEMENT_HIERARCHY, session], no_limits, [PASSWORD])
@@ -394,12 +339,7 @@ def _read_certificate(connection: Connection, index: int) -> bytes:
 def _read_nv_index(connection: Connection, index: int) -> bytes:
     """Returns the contents of an existing NV index, or b"" if it was never written."""
     public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).read_tpm2b())
-    _, attributes, _, size_bytes = (
-        public.read_bytes(6),
-        public.read_uint(4),
-        public.read_tpm2b(),
-        public.read_uint(2),
-    )
+    _, attributes, _, size_bytes = (public.read_bytes(6), public.read_uint(4), public.read_tpm2b(), public.read_uint(2))
     if not attributes & _NV_WRITTEN:
         return b""
     limit_response = connection.get_capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)
@@ -409,7 +349,5 @@ def _read_nv_index(connection: Connection, index: int) -> bytes:
     data = b""
     for offset in range(0, size_bytes, chunk_bytes):
         read_parameters = pack_uint16(min(chunk_bytes, size_bytes - offset), offset)
-        data += connection.call(
-            Command.NV_READ, [index, index], read_parameters, [PASSWORD]
-        ).read_tpm2b()
+        data += connection.call(Command.NV_READ, [index, index], read_parameters, [PASSWORD]).read_tpm2b()
     return data

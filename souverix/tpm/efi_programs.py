@@ -40,10 +40,7 @@ def list_unified_sections(image: bytes) -> set[bytes]:
     (coff_offset,) = struct.unpack_from("<60xI", image)
     section_count, optional_size = struct.unpack_from("<6xH12xH", image, coff_offset)
     table_offset = coff_offset + 24 + optional_size
-    sections = (
-        struct.unpack_from("<8sI", image, table_offset + 40 * index)
-        for index in range(section_count)
-    )
+    sections = (struct.unpack_from("<8sI", image, table_offset + 40 * index) for index in range(section_count))
     common_sections = takewhile(lambda section: section[0] != b".profile", sections)
     names = {name.rstrip(b"\0") for name, size in common_sections if size}
     return names if b".linux" in names else set()
@@ -68,8 +65,7 @@ def _hashed_ranges(image: bytes) -> list[tuple[int, int]]:
         ranges[1:] = [(checksum_offset + 4, entry), (entry + 8, headers_size)]
     section_table_offset = optional_header_offset + optional_size
     sections = [
-        struct.unpack_from("<16xII", image, section_table_offset + 40 * index)
-        for index in range(section_count)
+        struct.unpack_from("<16xII", image, section_table_offset + 40 * index) for index in range(section_count)
     ]
     ranges += sorted((start, start + size) for size, start in sections if size)
     hashed_size = headers_size + sum(size for size, _ in sections)

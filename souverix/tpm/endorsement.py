@@ -18,13 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from souverix.pkix.certificates import CertificateError, Problem
-from souverix.pkix.paths import (
-    Purpose,
-    build_paths,
-    explain_missing_path,
-    extend_paths,
-    select_valid_path,
-)
+from souverix.pkix.paths import Purpose, build_paths, explain_missing_path, extend_paths, select_valid_path
 from souverix.tpm.certificates import TpmCertificate, parse_certificate, parse_pem_certificates
 
 #: The extended key usage tcg-kp-EKCertificate.
@@ -42,9 +36,7 @@ _TCG_PREFIX: Final = "2.23.133."
 _DECRYPTION_USAGES: Final = frozenset({"key_encipherment", "key_agreement"})
 
 #: Manufacturers mark their CAs with various TCG usages. `parse_endorsement_certificate` is stricter about the leaf.
-_ENDORSEMENT: Final = Purpose(
-    "TPM endorsement", _DECRYPTION_USAGES, lambda usage: usage.startswith(_TCG_PREFIX)
-)
+_ENDORSEMENT: Final = Purpose("TPM endorsement", _DECRYPTION_USAGES, lambda usage: usage.startswith(_TCG_PREFIX))
 
 
 def fingerprint(key: PublicKeyTypes) -> str:
@@ -85,8 +77,7 @@ class ManufacturerCas:
         """Raises `ValueError` unless every certificate in `pem` is a CA that chains to a root in the same bundle."""
         if pem.count("BEGIN CERTIFICATE") > MAX_MANUFACTURER_CAS:
             raise ValueError(
-                f"has more than {MAX_MANUFACTURER_CAS} certificates; split them across multiple "
-                "manufacturer resources"
+                f"has more than {MAX_MANUFACTURER_CAS} certificates; split them across multiple manufacturer resources"
             )
         try:
             cas = parse_pem_certificates(pem.encode())
@@ -97,22 +88,16 @@ class ManufacturerCas:
         roots = [ca for ca in cas if ca.is_signed_by(ca)]
         #: The subject of each root, by the SHA-256 of its certificate.
         self.roots = {_digest(root): root.subject.text for root in roots}
-        self._paths = extend_paths(
-            [(root,) for root in roots], [ca for ca in cas if ca not in roots]
-        )
+        self._paths = extend_paths([(root,) for root in roots], [ca for ca in cas if ca not in roots])
         self._cas = {path[0] for path in self._paths}
         for ca in cas:
             if not ca.can_issue:
                 raise ValueError(f"contains {ca.subject.text!r}, which is not a CA certificate")
             if ca not in self._cas:
                 reason = explain_missing_path(ca, cas, self._paths)
-                raise ValueError(
-                    f"contains {ca.subject.text!r}, but not a chain to its root CA: {reason}"
-                )
+                raise ValueError(f"contains {ca.subject.text!r}, but not a chain to its root CA: {reason}")
 
-    def verify(
-        self, leaf: TpmCertificate, intermediates: Sequence[TpmCertificate], now: datetime
-    ) -> str:
+    def verify(self, leaf: TpmCertificate, intermediates: Sequence[TpmCertificate], now: datetime) -> str:
         """Verifies an endorsement key certificate, and returns the hex SHA-256 of its root CA's certificate.
 
         Args:

@@ -27,9 +27,7 @@ class TpmKey(ec.EllipticCurvePrivateKey):
         self.public = wrapped.public
 
     def sign(
-        self,
-        data: bytes | bytearray | memoryview,
-        signature_algorithm: ec.EllipticCurveSignatureAlgorithm,
+        self, data: bytes | bytearray | memoryview, signature_algorithm: ec.EllipticCurveSignatureAlgorithm
     ) -> bytes:
         """Signs `data` and returns the DER signature. Raises ValueError for any hash other than SHA-256."""
         if not isinstance(signature_algorithm.algorithm, hashes.SHA256):
@@ -125,17 +123,12 @@ class NodeKeys:
         if data[:32] != hashlib.sha256(data[32:]).digest():
             raise StructureError("the stored TPM keys are missing or corrupt")
         reader = Reader(data[32:])
-        path, fingerprints = (
-            Path(os.fsdecode(reader.read_tpm2b())),
-            reader.read_tpm2b().decode().split(),
-        )
+        path, fingerprints = (Path(os.fsdecode(reader.read_tpm2b())), reader.read_tpm2b().decode().split())
         tls_key, secrets_key, attestation_key = (
             TpmKey(
                 tpm or get_shared_tpm(path),
                 WrappedKey(
-                    Public.parse(reader.read_tpm2b()).require_kind(kind),
-                    reader.read_tpm2b(),
-                    reader.read_tpm2b(),
+                    Public.parse(reader.read_tpm2b()).require_kind(kind), reader.read_tpm2b(), reader.read_tpm2b()
                 ),
             )
             for kind in _KINDS

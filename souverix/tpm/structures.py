@@ -47,9 +47,7 @@ class Attribute(IntFlag):
 
 
 # The attributes of a key that was generated in the TPM and cannot be exported.
-FIXED_KEY_ATTRIBUTES = (
-    Attribute.FIXED_TPM | Attribute.FIXED_PARENT | Attribute.SENSITIVE_DATA_ORIGIN
-)
+FIXED_KEY_ATTRIBUTES = Attribute.FIXED_TPM | Attribute.FIXED_PARENT | Attribute.SENSITIVE_DATA_ORIGIN
 _USAGE_ATTRIBUTES = Attribute.RESTRICTED | Attribute.DECRYPT | Attribute.SIGN
 
 
@@ -122,9 +120,7 @@ def pack_pcr_selection(selection: Selection) -> bytes:
     for bank, pcr_indices in selection.items():
         pcrs = set(pcr_indices)
         if bank not in HASH_IDS or not pcrs.issubset(range(24)):
-            raise StructureError(
-                f"invalid PCR selection: expected PCRs 0 to 23 in the banks {', '.join(HASH_IDS)}"
-            )
+            raise StructureError(f"invalid PCR selection: expected PCRs 0 to 23 in the banks {', '.join(HASH_IDS)}")
         bitmap = sum(1 << pcr for pcr in pcrs)
         packed_selection += pack_uint16(HASH_IDS[bank]) + b"\3" + bitmap.to_bytes(3, "little")
     return packed_selection
@@ -176,9 +172,7 @@ class Public:
     @property
     def name(self) -> bytes:
         """The key's TPM name, which is a digest of the key and its attributes (Part 1, "Names")."""
-        return (
-            pack_uint16(HASH_IDS[self.hash_name]) + hashlib.new(self.hash_name, self.data).digest()
-        )
+        return pack_uint16(HASH_IDS[self.hash_name]) + hashlib.new(self.hash_name, self.data).digest()
 
     @property
     def fingerprint(self) -> str:
@@ -203,20 +197,14 @@ class Public:
         description = f"{kind.name.lower()} key"
         if self.attributes & int(FIXED_KEY_ATTRIBUTES) != FIXED_KEY_ATTRIBUTES:
             raise StructureError(f"the {description} is not bound to its TPM")
-        has_valid_size = (
-            self.aes_bits > 0 if kind is KeyKind.ENDORSEMENT else self.key.key_size == 256
-        )
+        has_valid_size = self.aes_bits > 0 if kind is KeyKind.ENDORSEMENT else self.key.key_size == 256
         if self.attributes & int(_USAGE_ATTRIBUTES) != kind.value or not has_valid_size:
             raise StructureError(f"the {description} has the wrong usage attributes or key size")
         return self
 
 
 def _read_rsa_key(reader: Reader) -> rsa.RSAPublicKey:
-    bits, exponent, modulus = (
-        reader.read_uint(2),
-        reader.read_uint(4),
-        int.from_bytes(reader.read_tpm2b()),
-    )
+    bits, exponent, modulus = (reader.read_uint(2), reader.read_uint(4), int.from_bytes(reader.read_tpm2b()))
     if (bits, modulus.bit_length(), modulus % 2) != (2048, 2048, 1) or exponent not in (0, 65537):
         raise StructureError("unsupported RSA key: expected 2048 bits and exponent 65537")
     return rsa.RSAPublicNumbers(65537, modulus).public_key()
@@ -299,6 +287,4 @@ def verify_attest(attestation_key: Public, attest: bytes, signature: bytes) -> A
         name, selection, digest = reader.read_tpm2b(), {}, b""
         reader.read_tpm2b()  # Skip the qualified name.
     reader.expect_end()
-    return Attest(
-        kind, extra_data, counters, is_clock_safe, firmware_version, name, selection, digest
-    )
+    return Attest(kind, extra_data, counters, is_clock_safe, firmware_version, name, selection, digest)

@@ -42,9 +42,7 @@ class EndorsementProfile(NamedTuple):
     branches: tuple[bytes, ...] = ()
 
 
-def _pack_header(
-    algorithm: int, attributes: int, policy: bytes = b"", hash_name: str = "sha256"
-) -> bytes:
+def _pack_header(algorithm: int, attributes: int, policy: bytes = b"", hash_name: str = "sha256") -> bytes:
     return pack_uint16(algorithm, HASH_IDS[hash_name]) + attributes.to_bytes(4) + pack_tpm2b(policy)
 
 
@@ -62,16 +60,8 @@ def _compute_policy_a(hash_name: str) -> bytes:
 def _build_p384_profile() -> EndorsementProfile:
     sha384, policy_a = pack_uint16(HASH_IDS["sha384"]), _compute_policy_a("sha384")
     # NV index I-2, to which Policy C delegates. The fields are handle, hash, attributes, policy and size.
-    index = (
-        (0x01C07F02).to_bytes(4)
-        + sha384
-        + (0x220F1008).to_bytes(4)
-        + pack_tpm2b(policy_a)
-        + pack_uint16(50)
-    )
-    policy_c = _compute_policy_digest(
-        "sha384", _POLICY_AUTHORIZE_NV, sha384 + hashlib.sha384(index).digest()
-    )
+    index = (0x01C07F02).to_bytes(4) + sha384 + (0x220F1008).to_bytes(4) + pack_tpm2b(policy_a) + pack_uint16(50)
+    policy_c = _compute_policy_digest("sha384", _POLICY_AUTHORIZE_NV, sha384 + hashlib.sha384(index).digest())
     policy_b = _compute_policy_digest("sha384", _POLICY_OR, policy_a + policy_c)
     head = _pack_header(ECC, _ENDORSEMENT | Attribute.USER_WITH_AUTH, policy_b, "sha384")
     template = head + pack_uint16(AES, 256, CFB, NULL, P384, NULL, 0, 0)
@@ -98,16 +88,14 @@ ENDORSEMENT_PROFILES = {
 
 # The parent of a node's keys. It is in the endorsement hierarchy because the TPM obfuscates the counters in quotes from
 # owner hierarchy keys. Its public key also survives TPM2_Clear, which distinguishes a cleared TPM from a replaced one.
-PARENT = _pack_header(
-    ECC, _NODE_KEY_ATTRIBUTES | Attribute.RESTRICTED | Attribute.DECRYPT
-) + pack_uint16(AES, 128, CFB, NULL, P256, NULL, 0, 0)
+PARENT = _pack_header(ECC, _NODE_KEY_ATTRIBUTES | Attribute.RESTRICTED | Attribute.DECRYPT) + pack_uint16(
+    AES, 128, CFB, NULL, P256, NULL, 0, 0
+)
 
 
 def key_template(kind: KeyKind) -> bytes:
     """Returns the TPMT_PUBLIC template for a new P-256 attestation, signing or decryption key."""
-    scheme = (
-        pack_uint16(NULL) if kind is KeyKind.DECRYPTION else pack_uint16(ECDSA, HASH_IDS["sha256"])
-    )
+    scheme = pack_uint16(NULL) if kind is KeyKind.DECRYPTION else pack_uint16(ECDSA, HASH_IDS["sha256"])
     return (
         _pack_header(ECC, _NODE_KEY_ATTRIBUTES | kind.value)
         + pack_uint16(NULL)

@@ -86,12 +86,7 @@ class Flow(Generic[Out, In]):
         "reassembler",
     )
 
-    def __init__(
-        self,
-        frame_type: type[Out],
-        path: PathEstimate,
-        reassembler: Reassembler,
-    ) -> None:
+    def __init__(self, frame_type: type[Out], path: PathEstimate, reassembler: Reassembler) -> None:
         self.path = path
         self.reassembler = reassembler
         #: The arrival time of the last fragment or new receipt.
@@ -109,9 +104,7 @@ class Flow(Generic[Out, In]):
     def start(self, held: Iterable[Any]) -> None:
         """Enables flow control after the handshake. `held` lists the partial messages in the peer's `Resumption`."""
         self._window = SendWindow(self.path)
-        self._resume_offsets = {
-            entry.digest: entry.size_bytes for entry in list(held)[:MAX_RESUMABLE]
-        }
+        self._resume_offsets = {entry.digest: entry.size_bytes for entry in list(held)[:MAX_RESUMABLE]}
 
     @property
     def is_sending(self) -> bool:
@@ -196,15 +189,10 @@ class Flow(Generic[Out, In]):
     def _add(self, fragment_message: Any, now_s: float, *, is_last: bool) -> bytes:
         """Adds a received fragment. Returns the reassembled content after the last fragment, and b"" otherwise."""
         fragment = Fragment(
-            fragment_message.digest,
-            fragment_message.total_bytes,
-            fragment_message.offset,
-            fragment_message.data,
+            fragment_message.digest, fragment_message.total_bytes, fragment_message.offset, fragment_message.data
         )
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
-            raise FragmentError(
-                "invalid fragment: a frame must accompany the last fragment and no other fragment"
-            )
+            raise FragmentError("invalid fragment: a frame must accompany the last fragment and no other fragment")
         # A single-fragment message is not progress, because a relay could attach one to any unsigned frame.
         if fragment.offset or not is_last:
             self.last_progress_s = now_s
@@ -237,9 +225,7 @@ def _split_bulk(frame: Out) -> tuple[Out, bytes]:
         return final_frame, remainder.reports.pop()
     field_names = BULK_FIELDS.get(kind)
     if field_names and (
-        fields := {
-            field.name: value for field, value in bulk.ListFields() if field.name in field_names
-        }
+        fields := {field.name: value for field, value in bulk.ListFields() if field.name in field_names}
     ):
         bulk = type(bulk)(**fields)
         for name in fields:

@@ -82,9 +82,7 @@ class Reassembler:
         digest, total_bytes, offset, data = fragment
         message = self._partial_messages.pop(digest, None) or bytearray()
         if total_bytes > self._max_message_bytes:
-            raise FragmentError(
-                f"message is too large ({total_bytes} bytes, limit {self._max_message_bytes})"
-            )
+            raise FragmentError(f"message is too large ({total_bytes} bytes, limit {self._max_message_bytes})")
         if len(digest) != DIGEST_BYTES or not data or offset + len(data) > total_bytes:
             raise FragmentError("received a malformed fragment")
         if not 0 <= offset <= len(message):

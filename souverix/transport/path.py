@@ -111,9 +111,7 @@ class PathEstimate:
         """
         self._update_smoothed_rtt(elapsed_s)
         if return_queue_s:
-            elapsed_s = max(
-                elapsed_s - return_queue_s, min(elapsed_s, self.min_round_trip_s or elapsed_s)
-            )
+            elapsed_s = max(elapsed_s - return_queue_s, min(elapsed_s, self.min_round_trip_s or elapsed_s))
         is_small = in_flight_bytes < MIN_FRAGMENT_BYTES
         is_drained = in_flight_bytes <= MIN_WINDOW_BYTES + MIN_FRAGMENT_BYTES
         may_rise = is_small or (is_drained and self.window_bytes == MIN_WINDOW_BYTES)
@@ -131,9 +129,7 @@ class PathEstimate:
             # If nothing queued, the path may have much more capacity than was used.
             is_idle = queued_s < base_s / 8
             doubled_bytes = 2 * in_flight_bytes
-            window = max(
-                self.window_bytes, doubled_bytes if is_idle else min(doubled_bytes, target_bytes)
-            )
+            window = max(self.window_bytes, doubled_bytes if is_idle else min(doubled_bytes, target_bytes))
         self.window_bytes = int(max(MIN_WINDOW_BYTES, min(MAX_WINDOW_BYTES, window)))
 
     def record_timeout(self) -> None:
@@ -176,9 +172,7 @@ class SendWindow:
         self.sent_bytes = 0
         self._path = path
         self._acknowledged_bytes = 0
-        self._unacknowledged: deque[_SentMessage] = deque(
-            maxlen=MAX_WINDOW_BYTES // MIN_FRAGMENT_BYTES
-        )
+        self._unacknowledged: deque[_SentMessage] = deque(maxlen=MAX_WINDOW_BYTES // MIN_FRAGMENT_BYTES)
 
     @property
     def in_flight_bytes(self) -> int:
@@ -195,9 +189,7 @@ class SendWindow:
         self.sent_bytes += size_bytes
         self._unacknowledged.append(_SentMessage(self.sent_bytes, self.in_flight_bytes, now_s))
 
-    def record_ack(
-        self, total_bytes: int, now_s: float, delay_s: float = 0.0, return_queue_s: float = 0.0
-    ) -> None:
+    def record_ack(self, total_bytes: int, now_s: float, delay_s: float = 0.0, return_queue_s: float = 0.0) -> None:
         """Records a cumulative acknowledgement.
 
         Args:

@@ -23,9 +23,7 @@ STATEMENT_TAG = b"souverix.attestation.v1\0"
 ENCRYPTION_KEY_TAG = b"souverix.encryption-key.v1\0"
 
 #: Frame kinds that cause writes to the event log, and their fragments. The agent signs these when behind a relay.
-SIGNED_KINDS = frozenset(
-    {"report", "replay_chunk", "result", "attestation", "leave_request", "fragment"}
-)
+SIGNED_KINDS = frozenset({"report", "replay_chunk", "result", "attestation", "leave_request", "fragment"})
 
 #: Maximum reports per batch that a relay stores. Equal to the agent's limit on unacknowledged reports.
 MAX_CUSTODY_REPORTS = 64
@@ -77,9 +75,7 @@ def proof_message(controller: str, node: str, source: str, run: str, nonce: byte
 def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
     """Encodes the key binding and encryption key in an agent's proof for signing, so that a relay cannot alter them."""
     binding, key = proof.voucher, proof.encryption_key
-    return _encode_parts(
-        binding.certificate, binding.signature, key.public_key, key.signature, *key.certificates
-    )
+    return _encode_parts(binding.certificate, binding.signature, key.public_key, key.signature, *key.certificates)
 
 
 def build_key_binding_message(
@@ -107,9 +103,7 @@ def chain_next(previous_hash: bytes, report: bytes) -> bytes:
     return hashlib.sha256(previous_hash + report).digest()
 
 
-def replay_end_message(
-    token: bytes, last_sequence: int, remaining_reports: int, chain_hash: bytes
-) -> bytes:
+def replay_end_message(token: bytes, last_sequence: int, remaining_reports: int, chain_hash: bytes) -> bytes:
     """Builds the message that an agent signs after it has resent its buffered reports.
 
     Args:
@@ -162,9 +156,7 @@ def boot_digest(quote: nodelink_pb2.TpmQuote, pcr_digest: bytes) -> bytes:
 
 
 def _encode_boot_log(quote: nodelink_pb2.TpmQuote) -> bytes:
-    return _encode_parts(
-        quote.boot_log_digest, quote.boot_log_error, str(int(quote.is_boot_log_missing))
-    )
+    return _encode_parts(quote.boot_log_digest, quote.boot_log_error, str(int(quote.is_boot_log_missing)))
 
 
 def extend_register(digests: Iterable[bytes]) -> bytes:

@@ -43,12 +43,7 @@ def get_ca_refs(cas: Sequence[x509.Certificate]) -> tuple[CaRef, ...]:
         by_domain.pop(root_domain, None)
         by_domain = {root_domain: cas[-1], **by_domain}
     return tuple(
-        CaRef(
-            domain,
-            get_generation(ca),
-            compute_certificate_key_hash(ca).hex(),
-            get_alternate_keys(ca),
-        )
+        CaRef(domain, get_generation(ca), compute_certificate_key_hash(ca).hex(), get_alternate_keys(ca))
         for domain, ca in by_domain.items()
     )
 
@@ -61,11 +56,7 @@ def build_anchor(cas: Sequence[x509.Certificate]) -> Anchor:
 
 
 def verify_server(
-    presented: Sequence[bytes],
-    roots: Sequence[x509.Certificate],
-    name: str,
-    pins: CaPins,
-    previous: Anchor | None,
+    presented: Sequence[bytes], roots: Sequence[x509.Certificate], name: str, pins: CaPins, previous: Anchor | None
 ) -> Anchor:
     """Verifies a server's chain, pins its CAs, and returns its anchor. Raises `TrustError`.
 
@@ -86,9 +77,7 @@ def verify_server(
     with suppress(ValueError):
         name = str(ip_address(name.strip("[]")))
     if name.lower() not in (*get_dns_names(chain.leaf), *get_ip_addresses(chain.leaf)):
-        raise CertificateRejected(
-            Reason.OUT_OF_SCOPE, f"the certificate of {chain.identity} is not valid for {name}"
-        )
+        raise CertificateRejected(Reason.OUT_OF_SCOPE, f"the certificate of {chain.identity} is not valid for {name}")
     anchor = build_anchor(chain.certificates[1:])
     if (
         previous is not None
@@ -143,9 +132,7 @@ class DomainVerifier:
     def verify(self, presented: Sequence[bytes], name: str) -> Anchor:
         """Verifies and pins a fetched chain. Raises `TrustError`."""
         server = _strip_nodes_label(name)
-        anchor = verify_server(
-            presented, self.roots, name, self.pins, self.pins.anchors.get(server)
-        )
+        anchor = verify_server(presented, self.roots, name, self.pins, self.pins.anchors.get(server))
         self.pins.set_anchor(server, anchor)
         return anchor._replace(server_name=name)
 

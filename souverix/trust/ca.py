@@ -129,11 +129,7 @@ class IssuingCa:
 
     @classmethod
     def from_chain(
-        cls,
-        key: TlsKey,
-        certificates: Sequence[x509.Certificate],
-        roots: Sequence[x509.Certificate],
-        now: datetime,
+        cls, key: TlsKey, certificates: Sequence[x509.Certificate], roots: Sequence[x509.Certificate], now: datetime
     ) -> IssuingCa:
         """Verifies a CA's chain and key, and returns the CA. Raises `CertificateRejected`.
 
@@ -185,8 +181,7 @@ class IssuingCa:
         if not timedelta(0) < lifetime <= MAX_LEAF_LIFETIME:
             raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
-                f"invalid certificate lifetime {lifetime}: must be positive and at most "
-                f"{MAX_LEAF_LIFETIME.days} days",
+                f"invalid certificate lifetime {lifetime}: must be positive and at most {MAX_LEAF_LIFETIME.days} days",
             )
         is_server = kind in (Kind.CONTROLLER, Kind.RELAY)
         if servers is not None and not is_server:
@@ -200,9 +195,7 @@ class IssuingCa:
             not_before = renewed_not_before(renewed_from, lifetime_start)
             names.append(lineage_name(renewed_from, lifetime_start))
         validity = (not_before, self._compute_expiry(at, lifetime))
-        return _sign_certificate(
-            self.key, self.certificate.subject, identity, public_key, validity, extensions, names
-        )
+        return _sign_certificate(self.key, self.certificate.subject, identity, public_key, validity, extensions, names)
 
     def issue_ca(
         self,
@@ -243,10 +236,7 @@ class IssuingCa:
                 f"the key already belongs to {issuer}; specify a different object in the PKCS#11 URI",
             )
         path = self.path if domain == issuer.domain else (*self.path, domain)
-        permitted_names = [
-            get_domain_dns_name(path, issuer.trust_domain),
-            *map(validate_dns_name, permit_dns),
-        ]
+        permitted_names = [get_domain_dns_name(path, issuer.trust_domain), *map(validate_dns_name, permit_dns)]
         self._check_permitted(permitted_names)
         extensions = [
             x509.BasicConstraints(True, None if may_delegate else 0),
@@ -257,9 +247,7 @@ class IssuingCa:
             names.append(generation_name(generation))
         names.extend(map(alternate_key_name, alternate_keys))
         validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, lifetime))
-        return _sign_certificate(
-            self.key, self.certificate.subject, identity, public_key, validity, extensions, names
-        )
+        return _sign_certificate(self.key, self.certificate.subject, identity, public_key, validity, extensions, names)
 
     def issue_successor(
         self,
@@ -284,9 +272,7 @@ class IssuingCa:
             at,
             permit_dns=(permitted_dns_names(template) or ())[1:],
             may_delegate=constraints is None or constraints.path_length != 0,
-            generation=next_generation(supersedes, at)
-            if supersedes
-            else highest_generation([template], at),
+            generation=next_generation(supersedes, at) if supersedes else highest_generation([template], at),
             alternate_keys=alternate_keys,
             renewed_from=template if public_key == template.public_key() else None,
         )
@@ -344,9 +330,7 @@ def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Issui
     identity = Identity(trust_domain, domain, Kind.CA, ROOT_NAME)
     validity = (at - BACKDATE_MARGIN, at + ROOT_LIFETIME)
     extensions = [x509.BasicConstraints(True, None)]
-    return IssuingCa(
-        key, (_sign_certificate(key, None, identity, key.public_key(), validity, extensions),)
-    )
+    return IssuingCa(key, (_sign_certificate(key, None, identity, key.public_key(), validity, extensions),))
 
 
 def new_csr(key: TlsKey) -> bytes:
@@ -363,8 +347,7 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
     """Verifies a DER or PEM CSR and returns its public key. Raises `CertificateRejected`."""
     if len(request) > MAX_REQUEST_BYTES:
         raise CertificateRejected(
-            Reason.TOO_LARGE,
-            f"the certificate request is too large ({len(request)} bytes, limit {MAX_REQUEST_BYTES})",
+            Reason.TOO_LARGE, f"the certificate request is too large ({len(request)} bytes, limit {MAX_REQUEST_BYTES})"
         )
     try:
         is_pem_encoded = is_pem(request)
@@ -373,13 +356,10 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
         key = _require_p256_key(csr.public_key())
         is_signature_valid = csr.is_signature_valid
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise CertificateRejected(
-            Reason.MALFORMED, f"invalid certificate request: {error}"
-        ) from error
+        raise CertificateRejected(Reason.MALFORMED, f"invalid certificate request: {error}") from error
     if not is_signature_valid:
         raise CertificateRejected(
-            Reason.KEY_UNSUPPORTED,
-            "the certificate request's signature does not match its public key",
+            Reason.KEY_UNSUPPORTED, "the certificate request's signature does not match its public key"
         )
     return key
 
@@ -392,9 +372,7 @@ def issue_time(certificate: x509.Certificate) -> datetime:
     return get_lineage(certificate).lifetime_start + BACKDATE_MARGIN
 
 
-def compute_renewal_time(
-    certificate: x509.Certificate, fraction: float = RENEWAL_FRACTION
-) -> datetime:
+def compute_renewal_time(certificate: x509.Certificate, fraction: float = RENEWAL_FRACTION) -> datetime:
     """Returns the time at which `fraction` of a certificate's lifetime has passed. Raises `CertificateRejected`."""
     start, end = issue_time(certificate), certificate.not_valid_after_utc
     return start + (end - start) * fraction
@@ -458,9 +436,7 @@ def _sign_certificate(
         _build_key_usage(signs_certificates=identity.kind is Kind.CA),
         *extensions,
     ):
-        builder = builder.add_extension(
-            extension, critical=isinstance(extension, _CRITICAL_EXTENSIONS)
-        )
+        builder = builder.add_extension(extension, critical=isinstance(extension, _CRITICAL_EXTENSIONS))
     return canonicalize(builder.sign(key, hashes.SHA256()))
 
 
@@ -495,7 +471,6 @@ def _build_key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 def _require_p256_key(key: object) -> EllipticCurvePublicKey:
     if not is_tls_key(key) or not isinstance(key, EllipticCurvePublicKey):
         raise CertificateRejected(
-            Reason.KEY_UNSUPPORTED,
-            "unsupported key type: certificates can be issued only for ECDSA P-256 keys",
+            Reason.KEY_UNSUPPORTED, "unsupported key type: certificates can be issued only for ECDSA P-256 keys"
         )
     return key

@@ -110,14 +110,12 @@ class CaPins:
             is_revoked = any(pin.is_revoked for pin in self._iter_pins_on(path))
             status = "revoked" if is_revoked else "replaced by a newer generation"
             raise CertificateRejected(
-                Reason.WITHDRAWN,
-                f"a CA in this chain for domain {path[-1]} has been {status}{STOLEN_CA_SUFFIX}",
+                Reason.WITHDRAWN, f"a CA in this chain for domain {path[-1]} has been {status}{STOLEN_CA_SUFFIX}"
             )
         if path and path not in self.domains:
             raise CertificateRejected(
                 Reason.TOO_LARGE,
-                f"cannot pin the CA of domain {path[-1]}, because too many domains are pinned; "
-                "delete roots.pins.json",
+                f"cannot pin the CA of domain {path[-1]}, because too many domains are pinned; delete roots.pins.json",
             )
 
     def record_contact(self, cas: Sequence[CaRef]) -> None:
@@ -139,9 +137,7 @@ class CaPins:
                 generations = (*pin.generations[:-1], pin.generations[-1] + 1)
                 self.domains[path] = pin._replace(generations=generations, key="", is_revoked=True)
 
-    def learn_descendants(
-        self, sender: Sequence[CaRef], descendants: Sequence[Sequence[CaRef]]
-    ) -> None:
+    def learn_descendants(self, sender: Sequence[CaRef], descendants: Sequence[Sequence[CaRef]]) -> None:
         """Pins the downstream CAs that a controller reports, each as a chain that continues the `sender` chain.
 
         Any other downstream key that was last certified under an ancestor's former generation is forgotten, because
@@ -157,8 +153,7 @@ class CaPins:
             self._evict()
             for path, pin in list(self.domains.items()):
                 if path[: len(subtree)] == subtree and any(
-                    pin.generations < ancestor.generations
-                    for ancestor in self._iter_pins_on(path[:-1], len(subtree))
+                    pin.generations < ancestor.generations for ancestor in self._iter_pins_on(path[:-1], len(subtree))
                 ):
                     self.domains[path] = pin._replace(key="")
 

@@ -9,10 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.utils import (
-    decode_dss_signature,
-    encode_dss_signature,
-)
+from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 from cryptography.x509.oid import SignatureAlgorithmOID
 
 #: The order n of the P-256 group (NIST SP 800-186, section 3.2.1.3).

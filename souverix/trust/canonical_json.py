@@ -29,7 +29,5 @@ def canonical_object(data: bytes) -> str:
 
 def _depth(value: Any) -> int:
     """Returns the nesting depth of a JSON value; a scalar has depth 0."""
-    children = (
-        value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    )
+    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     return isinstance(value, (dict, list)) + max(map(_depth, children), default=0)

@@ -55,9 +55,7 @@ def extract_token_certificate(token: str) -> bytes | None:
         return None
 
 
-def verify_certificate_token(
-    token: str, certificate: bytes, domain: str, now: datetime
-) -> datetime:
+def verify_certificate_token(token: str, certificate: bytes, domain: str, now: datetime) -> datetime:
     """Verifies a certificate-signed token and returns its expiry. Raises `TokenRejected`, `CertificateRejected`.
 
     Args:
@@ -68,9 +66,7 @@ def verify_certificate_token(
     """
     public_key = parse_der(certificate).public_key()
     if not isinstance(public_key, EllipticCurvePublicKey) or not is_tls_key(public_key):
-        raise CertificateRejected(
-            Reason.KEY_UNSUPPORTED, "the certificate does not have an ECDSA P-256 key"
-        )
+        raise CertificateRejected(Reason.KEY_UNSUPPORTED, "the certificate does not have an ECDSA P-256 key")
     key = jwt.PyJWK(ECAlgorithm.to_jwk(public_key, as_dict=True), _ALGORITHM)
     rules = TokenRules(
         provider=_ISSUER,

@@ -25,13 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
 from souverix.pkix.certificates import CertificateError, Problem
 from souverix.pkix.names import is_in_dns_subtree
-from souverix.pkix.paths import (
-    Purpose,
-    build_paths,
-    check_validity,
-    validate_ca_path,
-    validate_path,
-)
+from souverix.pkix.paths import Purpose, build_paths, check_validity, validate_ca_path, validate_path
 from souverix.pkix.strict import adapt, is_issued_by
 from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
@@ -104,17 +98,14 @@ def parse_pem(data: bytes, limit: int = MAX_CHAIN_LENGTH) -> tuple[x509.Certific
     """Parses up to `limit` PEM certificates in order, ignoring other blocks. Raises `CertificateRejected`."""
     if len(data) > MAX_PEM_BYTES:
         raise CertificateRejected(
-            Reason.TOO_LARGE,
-            f"the PEM data is too large ({len(data)} bytes, limit {MAX_PEM_BYTES})",
+            Reason.TOO_LARGE, f"the PEM data is too large ({len(data)} bytes, limit {MAX_PEM_BYTES})"
         )
     try:
         certificates = tuple(x509.load_pem_x509_certificates(data))
     except (ValueError, x509.InvalidVersion) as error:
         raise CertificateRejected(Reason.MALFORMED, f"invalid PEM certificate: {error}") from error
     if len(certificates) > limit:
-        raise CertificateRejected(
-            Reason.TOO_LARGE, f"too many certificates ({len(certificates)}, limit {limit})"
-        )
+        raise CertificateRejected(Reason.TOO_LARGE, f"too many certificates ({len(certificates)}, limit {limit})")
     for certificate in certificates:
         _check_well_formed(certificate)
     return certificates
@@ -139,16 +130,12 @@ def check_key_algorithm(document: x509.Certificate | x509.CertificateSigningRequ
     # A CSR has this attribute too, but the library's type stubs omit it.
     algorithm = cast(x509.Certificate, document).public_key_algorithm_oid
     if algorithm not in _KEY_ALGORITHMS:
-        raise CertificateRejected(
-            Reason.KEY_UNSUPPORTED, f"unsupported key type: {algorithm.dotted_string:.64}"
-        )
+        raise CertificateRejected(Reason.KEY_UNSUPPORTED, f"unsupported key type: {algorithm.dotted_string:.64}")
 
 
 def to_pem(certificates: Iterable[x509.Certificate]) -> bytes:
     """Encodes certificates as PEM, in order."""
-    return b"".join(
-        certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates
-    )
+    return b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
 
 
 def to_der(certificate: x509.Certificate) -> bytes:
@@ -184,9 +171,7 @@ def certificate_identity(certificate: x509.Certificate) -> Identity:
             Reason.NO_IDENTITY, "the certificate has no SPIFFE ID in its subject alternative names"
         ) from error
     except NameInvalid as error:
-        raise CertificateRejected(
-            Reason.NO_IDENTITY, f"invalid identity in certificate: {error}"
-        ) from error
+        raise CertificateRejected(Reason.NO_IDENTITY, f"invalid identity in certificate: {error}") from error
 
 
 def ca_domain_path(cas: Sequence[x509.Certificate]) -> tuple[str, ...]:
@@ -199,9 +184,7 @@ def ca_domain_path(cas: Sequence[x509.Certificate]) -> tuple[str, ...]:
     return tuple(path)
 
 
-def path_to_root(
-    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]
-) -> tuple[str, ...]:
+def path_to_root(certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]) -> tuple[str, ...]:
     """Returns the domain path from the root to the leaf, ignoring validity periods. Raises `CertificateRejected`."""
     return ca_domain_path(_build_chain(certificates, roots)[1:])
 
@@ -212,9 +195,7 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
         check_validity(adapt(certificate), at)
 
 
-def check_issued(
-    leaf: x509.Certificate, cas: Iterable[x509.Certificate], at: datetime
-) -> x509.Certificate:
+def check_issued(leaf: x509.Certificate, cas: Iterable[x509.Certificate], at: datetime) -> x509.Certificate:
     """Verifies that one of `cas` directly issued a leaf, and returns that CA. Raises `CertificateRejected`.
 
     Both certificates must be valid at `at` and belong to the same domain.
@@ -225,8 +206,7 @@ def check_issued(
     ca = find_issuer(leaf, cas)
     if ca is None:
         raise CertificateRejected(
-            Reason.UNKNOWN_ISSUER,
-            f"{identity} was not issued by a known CA of domain {identity.domain}",
+            Reason.UNKNOWN_ISSUER, f"{identity} was not issued by a known CA of domain {identity.domain}"
         )
     _check_same_domain(identity, _check_ca(ca))
     # DNS names play no part in a client's identity. When a site moves, its CA is reissued for other DNS names, and
@@ -237,16 +217,12 @@ def check_issued(
     return ca
 
 
-def find_issuer(
-    certificate: x509.Certificate, cas: Iterable[x509.Certificate]
-) -> x509.Certificate | None:
+def find_issuer(certificate: x509.Certificate, cas: Iterable[x509.Certificate]) -> x509.Certificate | None:
     """Returns the CA in `cas` that signed a certificate, or None."""
     return next((ca for ca in cas if _is_signed_by(certificate, ca)), None)
 
 
-def iter_issuers(
-    certificate: x509.Certificate, known_cas: Sequence[x509.Certificate]
-) -> Iterator[x509.Certificate]:
+def iter_issuers(certificate: x509.Certificate, known_cas: Sequence[x509.Certificate]) -> Iterator[x509.Certificate]:
     """Yields a certificate's issuers, nearest first, until one is missing from `known_cas`."""
     for _ in range(MAX_CHAIN_LENGTH):
         issuer = find_issuer(certificate, known_cas)
@@ -257,9 +233,7 @@ def iter_issuers(
 
 
 def verify_chain(
-    certificates: Sequence[x509.Certificate],
-    roots: Iterable[x509.Certificate],
-    verify_time: datetime,
+    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], verify_time: datetime
 ) -> Chain:
     """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `verify_time`. Raises
     `CertificateRejected`.
@@ -281,9 +255,7 @@ def verify_chain(
 
 
 def verify_ca_chain(
-    certificates: Sequence[x509.Certificate],
-    roots: Iterable[x509.Certificate],
-    verify_time: datetime,
+    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], verify_time: datetime
 ) -> tuple[x509.Certificate, ...]:
     """Verifies a CA chain at time `verify_time`, and returns it in order from `certificates[0]` to the root.
 
@@ -313,8 +285,7 @@ def _translate_errors() -> Iterator[None]:
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:
     if not 0 < len(certificates) <= MAX_CHAIN_LENGTH:
         raise CertificateRejected(
-            Reason.TOO_LARGE,
-            f"invalid certificate chain length {len(certificates)}: expected 1 to {MAX_CHAIN_LENGTH}",
+            Reason.TOO_LARGE, f"invalid certificate chain length {len(certificates)}: expected 1 to {MAX_CHAIN_LENGTH}"
         )
 
 
@@ -333,8 +304,7 @@ def _build_chain(
     )
     if presented_count > used_count:
         raise CertificateRejected(
-            Reason.MALFORMED,
-            f"{presented_count - used_count} certificates do not belong to the chain",
+            Reason.MALFORMED, f"{presented_count - used_count} certificates do not belong to the chain"
         )
     return tuple(chain)
 
@@ -352,8 +322,7 @@ def _check_ca_hierarchy(chain: Sequence[x509.Certificate]) -> None:
         identity = _check_ca(ca)
         if identity.trust_domain != trust_domain:
             raise CertificateRejected(
-                Reason.OUT_OF_SCOPE,
-                f"{identity} cannot issue certificates for trust domain {trust_domain}",
+                Reason.OUT_OF_SCOPE, f"{identity} cannot issue certificates for trust domain {trust_domain}"
             )
         for subordinate in chain[:depth]:
             _check_delegated_names(subordinate, ca)
@@ -362,8 +331,7 @@ def _check_ca_hierarchy(chain: Sequence[x509.Certificate]) -> None:
 def _check_size(der: bytes) -> None:
     if len(der) > MAX_CERTIFICATE_BYTES:
         raise CertificateRejected(
-            Reason.TOO_LARGE,
-            f"the certificate is too large ({len(der)} bytes, limit {MAX_CERTIFICATE_BYTES})",
+            Reason.TOO_LARGE, f"the certificate is too large ({len(der)} bytes, limit {MAX_CERTIFICATE_BYTES})"
         )
 
 
@@ -408,9 +376,7 @@ def _check_ca(certificate: x509.Certificate) -> Identity:
     if identity.kind is not Kind.CA or get_extension(certificate, x509.KeyUsage) is None:
         raise CertificateRejected(Reason.ISSUER_NOT_CA, f"issuer {identity} is not a CA")
     if identity.name not in (identity.domain, ROOT_NAME):
-        raise CertificateRejected(
-            Reason.NO_IDENTITY, f"the name of CA {identity} does not match its domain"
-        )
+        raise CertificateRejected(Reason.NO_IDENTITY, f"the name of CA {identity} does not match its domain")
     return identity
 
 
@@ -418,18 +384,13 @@ def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
     constraints = get_extension(certificate, x509.BasicConstraints)
     usages = get_extension(certificate, x509.ExtendedKeyUsage)
     if identity.kind is Kind.CA or (constraints is not None and constraints.ca):
-        raise CertificateRejected(
-            Reason.NOT_A_LEAF, f"{identity} is a CA certificate, not a leaf certificate"
-        )
+        raise CertificateRejected(Reason.NOT_A_LEAF, f"{identity} is a CA certificate, not a leaf certificate")
     if usages is None or ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         raise CertificateRejected(
-            Reason.NOT_A_LEAF,
-            f"the certificate of {identity} is not valid for TLS client authentication",
+            Reason.NOT_A_LEAF, f"the certificate of {identity} is not valid for TLS client authentication"
         )
     if not has_tls_key(certificate):
-        raise CertificateRejected(
-            Reason.KEY_UNSUPPORTED, f"{identity} does not have an ECDSA P-256 key"
-        )
+        raise CertificateRejected(Reason.KEY_UNSUPPORTED, f"{identity} does not have an ECDSA P-256 key")
 
 
 def _check_same_domain(identity: Identity, issuer: Identity) -> None:
@@ -445,11 +406,7 @@ def permitted_dns_names(ca: x509.Certificate) -> tuple[str, ...] | None:
     constraints = get_extension(ca, x509.NameConstraints)
     if constraints is None or constraints.permitted_subtrees is None:
         return None
-    return tuple(
-        subtree.value
-        for subtree in constraints.permitted_subtrees
-        if isinstance(subtree, x509.DNSName)
-    )
+    return tuple(subtree.value for subtree in constraints.permitted_subtrees if isinstance(subtree, x509.DNSName))
 
 
 def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:

@@ -48,19 +48,8 @@ class ClientTls:
     def from_credentials(cls, credentials: Credentials, server_name: str | None) -> ClientTls:
         """Creates a TLS configuration from client credentials."""
         key_pem = None if credentials.tpm_keys else credentials.key_pem
-        verifier = (
-            DomainVerifier(credentials.roots, credentials.pins, server_name)
-            if server_name
-            else None
-        )
-        return cls(
-            credentials.roots_pem,
-            server_name,
-            key_pem,
-            credentials.chain_pem,
-            credentials.tpm_keys,
-            verifier,
-        )
+        verifier = DomainVerifier(credentials.roots, credentials.pins, server_name) if server_name else None
+        return cls(credentials.roots_pem, server_name, key_pem, credentials.chain_pem, credentials.tpm_keys, verifier)
 
     def channel_credentials(self, anchor_pem: str = "") -> grpc.ChannelCredentials:
         """Creates gRPC credentials for a new channel, which trusts only `anchor_pem` if it is set."""
@@ -68,9 +57,7 @@ class ClientTls:
         if self.tpm_keys is not None:
             return _tpm_channel_credentials(self, self.tpm_keys, trusted_pem)
         return grpc.ssl_channel_credentials(
-            root_certificates=trusted_pem,
-            private_key=self.key_pem,
-            certificate_chain=self.chain_pem,
+            root_certificates=trusted_pem, private_key=self.key_pem, certificate_chain=self.chain_pem
         )
 
 
@@ -83,9 +70,7 @@ def tpm_channel_count() -> int:
     return _signing_channels
 
 
-def _tpm_channel_credentials(
-    tls: ClientTls, keys: NodeKeys, trusted_pem: bytes
-) -> grpc.ChannelCredentials:
+def _tpm_channel_credentials(tls: ClientTls, keys: NodeKeys, trusted_pem: bytes) -> grpc.ChannelCredentials:
     """Creates channel credentials that sign with a TPM. This is the only use of gRPC's experimental custom signer."""
     global _signing_channels
     _signing_channels += 1
@@ -110,12 +95,8 @@ def _tpm_channel_credentials(
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", grpc.experimental.ExperimentalApiWarning)
-        credentials: grpc.ChannelCredentials = (
-            grpc.experimental.ssl_channel_credentials_with_custom_signer(
-                private_key_sign_fn=start_signing,
-                root_certificates=trusted_pem,
-                certificate_chain=tls.chain_pem,
-            )
+        credentials: grpc.ChannelCredentials = grpc.experimental.ssl_channel_credentials_with_custom_signer(
+            private_key_sign_fn=start_signing, root_certificates=trusted_pem, certificate_chain=tls.chain_pem
         )
     return credentials
 
@@ -123,9 +104,7 @@ def _tpm_channel_credentials(
 class ListenerTls:
     """A listener's TLS configuration, which always serves the most recently loaded certificate."""
 
-    def __init__(
-        self, credentials: ReloadedCredentials, *, require_certificates: bool = True
-    ) -> None:
+    def __init__(self, credentials: ReloadedCredentials, *, require_certificates: bool = True) -> None:
         self._credentials = credentials
         self._require_certificates = require_certificates
 
@@ -157,6 +136,5 @@ class ListenerTls:
 
 def _server_configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration(
-        [(credentials.key_pem, credentials.chain_pem)],
-        root_certificates=credentials.roots_pem,
+        [(credentials.key_pem, credentials.chain_pem)], root_certificates=credentials.roots_pem
     )

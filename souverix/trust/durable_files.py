@@ -22,9 +22,7 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
         replace: If false, an existing file causes `FileExistsError`.
     """
     temp_path = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
-    descriptor = os.open(
-        temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644
-    )
+    descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)

@@ -59,9 +59,7 @@ T = TypeVar("T")
 #: A function that loads a CA key, given the key file's contents, the passphrase and the certificate's public key.
 KeyReader = Callable[[bytes, bytes | None, object], TlsKey]
 
-_KEY_BLOCK = re.compile(
-    rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----", re.DOTALL
-)
+_KEY_BLOCK = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -120,9 +118,7 @@ class Credentials:
         Raises `CertificateRejected`, `NameInvalid`.
         """
         path = self.path
-        return get_domain_dns_name(
-            path[: max(1, len(path) - levels_up)], self.identity.trust_domain
-        )
+        return get_domain_dns_name(path[: max(1, len(path) - levels_up)], self.identity.trust_domain)
 
     def verify(self, at: datetime) -> Chain:
         """Verifies the chain at time `at` and returns it. Raises `CertificateRejected`."""
@@ -136,9 +132,7 @@ class Credentials:
     @property
     def chain_pem(self) -> bytes:
         """The PEM chain to present to peers: the leaf followed by the intermediate CAs."""
-        return to_pem(
-            certificate for certificate in self.certificates if certificate not in self.roots
-        )
+        return to_pem(certificate for certificate in self.certificates if certificate not in self.roots)
 
     @property
     def roots_pem(self) -> bytes:
@@ -251,9 +245,7 @@ class ReloadedCa:
 
     def current(self, at: datetime) -> IssuingCa:
         """Returns the CA, reloading it first if its files have changed. Raises `FilesUnusable`, `KeyUnreadable`."""
-        file_version = tuple(
-            read_file_version(self.directory / name) for name in (CA_FILE, CA_KEY_FILE, ROOTS_FILE)
-        )
+        file_version = tuple(read_file_version(self.directory / name) for name in (CA_FILE, CA_KEY_FILE, ROOTS_FILE))
         if self._ca is None or file_version != self._file_version:
             passphrase = None
             if self._passphrase_file is not None:
@@ -268,10 +260,7 @@ def _read_software_key(pem: bytes, passphrase: bytes | None, _public_key: object
 
 
 def read_ca(
-    directory: Path,
-    passphrase: bytes | None,
-    at: datetime,
-    read_key: KeyReader = _read_software_key,
+    directory: Path, passphrase: bytes | None, at: datetime, read_key: KeyReader = _read_software_key
 ) -> IssuingCa:
     """Loads a CA from a directory. Raises `FilesUnusable`, `KeyUnreadable`.
 
@@ -298,9 +287,7 @@ def is_ca_key_encrypted(directory: Path) -> bool:
     return is_encrypted(read_bounded(directory / CA_KEY_FILE, MAX_KEY_BYTES))
 
 
-def write_ca(
-    directory: Path, certificates: Sequence[x509.Certificate], key_pem: bytes | None
-) -> None:
+def write_ca(directory: Path, certificates: Sequence[x509.Certificate], key_pem: bytes | None) -> None:
     """Writes a CA's certificates and key without overwriting existing files. Raises `FilesUnusable`.
 
     `certificates` is the full chain including the root. `key_pem` is None if the key was generated elsewhere.
@@ -317,9 +304,7 @@ def read_roots(path: Path) -> tuple[x509.Certificate, ...]:
     return _parse_certificates(path, read_bounded(path, MAX_PEM_BYTES), MAX_ROOTS)
 
 
-def write_identity(
-    directory: Path, key_pem: bytes, certificates: Iterable[x509.Certificate]
-) -> None:
+def write_identity(directory: Path, key_pem: bytes, certificates: Iterable[x509.Certificate]) -> None:
     """Atomically replaces the key and certificate chain in a directory. Raises `FilesUnusable`."""
     write_file(directory / IDENTITY_FILE, key_pem + to_pem(certificates), private=True)
 
@@ -351,9 +336,7 @@ def write_file(path: Path, data: bytes, *, private: bool, replace: bool = True) 
         raise FilesUnusable(f"failed to write {path}: {error.strerror}") from error
 
 
-def _parse_certificates(
-    path: Path, data: bytes, limit: int = MAX_CHAIN_LENGTH
-) -> tuple[x509.Certificate, ...]:
+def _parse_certificates(path: Path, data: bytes, limit: int = MAX_CHAIN_LENGTH) -> tuple[x509.Certificate, ...]:
     try:
         return parse_pem(data, limit)
     except CertificateRejected as error:
@@ -362,9 +345,7 @@ def _parse_certificates(
 
 def _check_private(path: Path) -> None:
     if path.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
-        raise FilesUnusable(
-            f"private key file {path} is accessible to all users; run chmod 600 on it"
-        )
+        raise FilesUnusable(f"private key file {path} is accessible to all users; run chmod 600 on it")
 
 
 def read_file_version(path: Path) -> object:

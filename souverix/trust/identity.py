@@ -87,9 +87,7 @@ class Identity:
             )
         parts = text.removeprefix(SCHEME).split("/")
         if len(parts) != 4:
-            raise NameInvalid(
-                f"invalid SPIFFE ID {text!r}: expected spiffe://TRUST-DOMAIN/DOMAIN/KIND/NAME"
-            )
+            raise NameInvalid(f"invalid SPIFFE ID {text!r}: expected spiffe://TRUST-DOMAIN/DOMAIN/KIND/NAME")
         trust_domain, domain, kind, name = parts
         if kind not in set(Kind):
             raise NameInvalid(f"invalid identity kind {kind!r}: must be one of {', '.join(Kind)}")

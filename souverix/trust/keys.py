@@ -84,9 +84,7 @@ class Ed25519Verifier:
 
 def public_key_hash(key: EllipticCurvePublicKey) -> bytes:
     """Returns the SHA-256 of a public key's DER SubjectPublicKeyInfo, which users compare to verify the key."""
-    spki = key.public_bytes(
-        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
-    )
+    spki = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(spki).digest()
 
 
@@ -98,15 +96,11 @@ def to_pem(key: TlsKey | SigningKey | EncryptionKey, passphrase: bytes | None = 
     if isinstance(key, NamedKey):
         return key.reference
     if passphrase is not None and not MIN_PASSPHRASE <= len(passphrase) <= MAX_PASSPHRASE:
-        raise KeyUnreadable(
-            f"the passphrase must have {MIN_PASSPHRASE} to {MAX_PASSPHRASE} characters"
-        )
+        raise KeyUnreadable(f"the passphrase must have {MIN_PASSPHRASE} to {MAX_PASSPHRASE} characters")
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption()
-        if passphrase is None
-        else serialization.BestAvailableEncryption(passphrase),
+        serialization.NoEncryption() if passphrase is None else serialization.BestAvailableEncryption(passphrase),
     )
 
 
@@ -150,6 +144,4 @@ def _load_private_key(pem: bytes, passphrase: bytes | None) -> object:
         problem = "encrypted, but no" if passphrase is None else "not encrypted, but a"
         raise KeyUnreadable(f"the key is {problem} passphrase was given") from error
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise KeyUnreadable(
-            "failed to read the key: invalid PKCS #8 PEM or wrong passphrase"
-        ) from error
+        raise KeyUnreadable("failed to read the key: invalid PKCS #8 PEM or wrong passphrase") from error

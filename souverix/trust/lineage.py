@@ -78,9 +78,7 @@ def lineage_name(predecessor: x509.Certificate, lifetime_start: datetime) -> x50
     """
     lineage = get_lineage(predecessor)
     lineage_start = min(lineage.lineage_start, lifetime_start)
-    fingerprints = base64.b64encode(
-        b"".join(_prepend(canonicalize(predecessor), lineage.renewed_from))
-    )
+    fingerprints = base64.b64encode(b"".join(_prepend(canonicalize(predecessor), lineage.renewed_from)))
     value = f"{_PREFIX}{_unix_seconds(lineage_start)}:{_unix_seconds(lifetime_start)}:{fingerprints.decode()}"
     return x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
 
@@ -112,18 +110,13 @@ def _parse_lineage(certificate: x509.Certificate) -> Lineage:
     except ValueError as error:
         raise _build_malformed_lineage_error() from error
     count, leftover_bytes = divmod(len(fingerprints), _HASH_BYTES)
-    in_order = (
-        lineage_start_s <= _unix_seconds(not_before) <= lifetime_start_s <= _unix_seconds(not_after)
-    )
+    in_order = lineage_start_s <= _unix_seconds(not_before) <= lifetime_start_s <= _unix_seconds(not_after)
     if leftover_bytes or not 0 < count <= MAX_RENEWED_FROM or not in_order:
         raise _build_malformed_lineage_error()
     return Lineage(
         _EPOCH + timedelta(seconds=lineage_start_s),
         _EPOCH + timedelta(seconds=lifetime_start_s),
-        tuple(
-            fingerprints[offset : offset + _HASH_BYTES]
-            for offset in range(0, len(fingerprints), _HASH_BYTES)
-        ),
+        tuple(fingerprints[offset : offset + _HASH_BYTES] for offset in range(0, len(fingerprints), _HASH_BYTES)),
     )
 
 
@@ -132,7 +125,4 @@ def _unix_seconds(time: datetime) -> int:
 
 
 def _build_malformed_lineage_error() -> CertificateRejected:
-    return CertificateRejected(
-        Reason.MALFORMED,
-        "the certificate's renewal lineage is malformed",
-    )
+    return CertificateRejected(Reason.MALFORMED, "the certificate's renewal lineage is malformed")

@@ -20,13 +20,7 @@ from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import IssuingCa
 from souverix.trust.ca_pins import CaPins
-from souverix.trust.certificates import (
-    MAX_CHAIN_LENGTH,
-    ca_domain_path,
-    parse_der,
-    to_der,
-    verify_ca_chain,
-)
+from souverix.trust.certificates import MAX_CHAIN_LENGTH, ca_domain_path, parse_der, to_der, verify_ca_chain
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 
@@ -65,9 +59,7 @@ def apply_move_notices(
     for notice in notices[:MAX_NOTICES]:
         try:
             certificates = [parse_der(der) for der in notice.certificates[: MAX_CHAIN_LENGTH + 1]]
-            verify_time = max(
-                [since, *(certificate.not_valid_before_utc for certificate in certificates)]
-            )
+            verify_time = max([since, *(certificate.not_valid_before_utc for certificate in certificates)])
             chain = verify_ca_chain(certificates, roots, verify_time)
         except CertificateRejected:
             continue

@@ -34,9 +34,7 @@ def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
     return sign_with_tls_key(key, _build_renewal_message(nonce, request))
 
 
-def is_valid_proof(
-    certificate: x509.Certificate, nonce: bytes, request: bytes, signature: bytes
-) -> bool:
+def is_valid_proof(certificate: x509.Certificate, nonce: bytes, request: bytes, signature: bytes) -> bool:
     """Returns whether a renewal proof is valid.
 
     Args:
@@ -45,9 +43,7 @@ def is_valid_proof(
         request: The CSR for the new certificate.
         signature: The proof to verify.
     """
-    return is_signed_by_tls_key(
-        certificate.public_key(), _build_renewal_message(nonce, request), signature
-    )
+    return is_signed_by_tls_key(certificate.public_key(), _build_renewal_message(nonce, request), signature)
 
 
 def build_pinned_key_message(nonce: bytes, request: bytes) -> bytes:

@@ -54,17 +54,13 @@ def endorse_key(public_key: bytes, message: bytes, credentials: Credentials) -> 
     return EncryptionKey(
         public_key=public_key,
         certificates=[
-            to_der(certificate)
-            for certificate in credentials.certificates
-            if certificate not in credentials.roots
+            to_der(certificate) for certificate in credentials.certificates if certificate not in credentials.roots
         ],
         signature=sign_with_tls_key(credentials.key, message),
     )
 
 
-def verify_key_endorsement(
-    key: EncryptionKey, message: bytes, roots: Iterable[x509.Certificate]
-) -> Chain:
+def verify_key_endorsement(key: EncryptionKey, message: bytes, roots: Iterable[x509.Certificate]) -> Chain:
     """Verifies an encryption key's signature over `message`, and returns the signer's chain.
 
     An expired certificate is accepted, because its holder may be offline for longer than the certificate's lifetime.
@@ -77,8 +73,7 @@ def verify_key_endorsement(
     chain = verify_chain(certificates, roots, verify_time)
     if not is_signed_by_tls_key(chain.leaf.public_key(), message, key.signature):
         raise CertificateRejected(
-            Reason.MALFORMED,
-            f"the key's signature does not match the certificate of {chain.identity}",
+            Reason.MALFORMED, f"the key's signature does not match the certificate of {chain.identity}"
         )
     return chain
 
@@ -89,9 +84,7 @@ def build_domain_key_message(key: SecretKey) -> bytes:
     return "\0".join(("souverix.domain-key.v1", *parts)).encode()
 
 
-def check_domain_key(
-    key: SecretKey, holder: str, path: Iterable[str], roots: Iterable[x509.Certificate]
-) -> Chain:
+def check_domain_key(key: SecretKey, holder: str, path: Iterable[str], roots: Iterable[x509.Certificate]) -> Chain:
     """Verifies that a controller signed a domain key, and returns its chain. Raises CertificateRejected.
 
     Args:
@@ -104,7 +97,5 @@ def check_domain_key(
     chain = verify_key_endorsement(key.key, build_domain_key_message(key), roots)
     owner = chain.identity
     if (owner.kind, owner.domain) != (Kind.CONTROLLER, holder) or set(chain.path) - set(path):
-        raise CertificateRejected(
-            Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner} in {'/'.join(chain.path)}"
-        )
+        raise CertificateRejected(Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner} in {'/'.join(chain.path)}")
     return chain

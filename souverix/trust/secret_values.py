@@ -131,10 +131,7 @@ def encrypt_secret(value: Json, key: PublicKey, path: SecretPath, key_name: str 
 
 
 def decrypt_secrets(
-    document: Json,
-    key: Keys,
-    path: SecretPath = (),
-    delivered_secrets: Mapping[str, str] | None = None,
+    document: Json, key: Keys, path: SecretPath = (), delivered_secrets: Mapping[str, str] | None = None
 ) -> Json:
     """Returns a copy of a document with all secret values decrypted. Raises SecretUnreadable.
 
@@ -145,16 +142,11 @@ def decrypt_secrets(
         delivered_secrets: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict):
-        return {
-            name: decrypt_secrets(child, key, (*path, name), delivered_secrets)
-            for name, child in document.items()
-        }
+        return {name: decrypt_secrets(child, key, (*path, name), delivered_secrets) for name, child in document.items()}
     if isinstance(document, list):
         return [decrypt_secrets(item, key, path, delivered_secrets) for item in document]
     if isinstance(document, str) and document.startswith(PREFIX):
-        return _decrypt_value(
-            (delivered_secrets or {}).get(compute_secret_id(document), document), key, path
-        )
+        return _decrypt_value((delivered_secrets or {}).get(compute_secret_id(document), document), key, path)
     return document
 
 
@@ -168,9 +160,7 @@ def fields_with_secrets(document: Json) -> SecretFields | None:
 
 def merge_secret_fields(fields: SecretFields, other: SecretFields) -> SecretFields:
     """Merges two trees of secret fields."""
-    return fields | {
-        name: merge_secret_fields(fields.get(name, {}), subtree) for name, subtree in other.items()
-    }
+    return fields | {name: merge_secret_fields(fields.get(name, {}), subtree) for name, subtree in other.items()}
 
 
 def conceal_secrets(
@@ -213,10 +203,7 @@ def conceal_secrets(
     canonical_json = rfc8785.dumps(document)
     for candidate in declared_values:
         try:
-            if (
-                rfc8785.dumps(decrypt_secrets(candidate, key, path, delivered_secrets))
-                == canonical_json
-            ):
+            if rfc8785.dumps(decrypt_secrets(candidate, key, path, delivered_secrets)) == canonical_json:
                 return candidate
         except SecretUnreadable:
             continue
@@ -250,14 +237,12 @@ def _decrypt_value(text: str, keys: Keys, path: SecretPath) -> Json:
         )
     if not key_name and key_id != own_id:
         raise SecretUnreadable(
-            f"secret {field_path} was encrypted for key {key_id[:16]}, but this node has key {own_id}; set "
-            "it again"
+            f"secret {field_path} was encrypted for key {key_id[:16]}, but this node has key {own_id}; set it again"
         )
     try:
         data = base64.b64decode(ciphertext, altchars=b"-_", validate=True)
         value: Json = json.loads(
-            hpke_suite(key.public_key()).decrypt(data, key, _hpke_info(path, key_name)),
-            parse_int=float,
+            hpke_suite(key.public_key()).decrypt(data, key, _hpke_info(path, key_name)), parse_int=float
         )
     except (InvalidTag, ValueError) as error:
         raise SecretUnreadable(

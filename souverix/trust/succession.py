@@ -68,9 +68,7 @@ def find_reachable_roots(
     for succession in successions[-MAX_SUCCESSIONS:]:
         predecessor, successor = parse_der(succession.previous), parse_der(succession.next)
         if predecessor in reachable_roots and is_signed_by_tls_key(
-            predecessor.public_key(),
-            _succession_message(predecessor, successor),
-            succession.signature,
+            predecessor.public_key(), _succession_message(predecessor, successor), succession.signature
         ):
             reachable_roots.add(successor)
     return reachable_roots
@@ -96,9 +94,7 @@ def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) 
 
 
 def rechain_credentials(
-    credentials: Credentials,
-    roots: Sequence[x509.Certificate],
-    cas: Sequence[x509.Certificate],
+    credentials: Credentials, roots: Sequence[x509.Certificate], cas: Sequence[x509.Certificate]
 ) -> Credentials:
     """Returns credentials with the same leaf certificate, but new roots and intermediate CAs.
 
@@ -140,14 +136,10 @@ def keep_generations(old_credentials: Credentials, new_credentials: Credentials)
     """
     if new_credentials.generations >= old_credentials.generations:
         return new_credentials
-    return rechain_credentials(
-        new_credentials, new_credentials.roots, old_credentials.certificates[1:]
-    )
+    return rechain_credentials(new_credentials, new_credentials.roots, old_credentials.certificates[1:])
 
 
-def write_credentials(
-    files: TrustFiles, old_credentials: Credentials, new_credentials: Credentials
-) -> None:
+def write_credentials(files: TrustFiles, old_credentials: Credentials, new_credentials: Credentials) -> None:
     """Writes the changed credential files, keeping them consistent after every step. Raises `FilesUnusable`.
 
     The key may change only if it is stored in the same file as the certificates.
@@ -173,22 +165,17 @@ def summarize_installed_trust(credentials: Credentials) -> trust_pb2.InstalledTr
     """Summarizes a holder's roots and CAs for reporting to its controller."""
     intermediates = (ca for ca in credentials.certificates[1:] if ca not in credentials.roots)
     return trust_pb2.InstalledTrust(
-        roots=map(get_certificate_id, credentials.roots),
-        authorities=map(get_certificate_id, intermediates),
+        roots=map(get_certificate_id, credentials.roots), authorities=map(get_certificate_id, intermediates)
     )
 
 
-def is_bundle_installed(
-    installed_trust: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle
-) -> bool:
+def is_bundle_installed(installed_trust: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
     """Returns whether a holder has exactly the roots and CAs in a trust bundle."""
     root_ids, ca_ids = (
         [hashlib.sha256(der).digest()[:ID_BYTES] for der in certificates]
         for certificates in (bundle.roots, bundle.authorities)
     )
-    return installed_trust.authorities == ca_ids and (
-        not root_ids or installed_trust.roots == root_ids
-    )
+    return installed_trust.authorities == ca_ids and (not root_ids or installed_trust.roots == root_ids)
 
 
 def truncate_installed_trust(installed_trust: trust_pb2.InstalledTrust) -> trust_pb2.InstalledTrust:

@@ -96,9 +96,7 @@ class TokenUser:
 class TokenKeys:
     """A provider's public keys, by key ID and algorithm."""
 
-    def __init__(
-        self, keys: Mapping[tuple[str, str], jwt.PyJWK], skipped: tuple[str, ...] = ()
-    ) -> None:
+    def __init__(self, keys: Mapping[tuple[str, str], jwt.PyJWK], skipped: tuple[str, ...] = ()) -> None:
         self._keys = dict(keys)
         #: An explanation for each key in the file that was ignored.
         self.skipped = skipped
@@ -124,8 +122,7 @@ class TokenKeys:
         if not matches:
             raise TokenRejected(
                 TokenReason.UNKNOWN_KEY,
-                f"the token is signed by key {_quote(key_id)}, which is not in the provider's "
-                "configured key set",
+                f"the token is signed by key {_quote(key_id)}, which is not in the provider's configured key set",
             )
         for name in matches:
             if name[1] == algorithm:
@@ -156,9 +153,7 @@ def read_keys(path: Path) -> TokenKeys:
     except OSError as error:
         raise FilesUnusable(f"failed to read {path}: {error.strerror}") from error
     if mode & stat.S_IWOTH:
-        raise FilesUnusable(
-            f"{path} is world-writable, so any user could add a key; run chmod 644 on it"
-        )
+        raise FilesUnusable(f"{path} is world-writable, so any user could add a key; run chmod 644 on it")
     try:
         return parse_keys(data)
     except FilesUnusable as error:
@@ -199,9 +194,7 @@ def parse_keys(data: bytes) -> TokenKeys:
         keys[name] = result
     for name in sorted(duplicates):
         del keys[name]
-        skipped_keys.append(
-            f"multiple {name[1]} keys have the kid {name[0]!r}; ignoring all of them"
-        )
+        skipped_keys.append(f"multiple {name[1]} keys have the kid {name[0]!r}; ignoring all of them")
     if not keys:
         raise FilesUnusable("; ".join(["no usable keys", *skipped_keys]))
     return TokenKeys(keys, tuple(skipped_keys))
@@ -218,8 +211,7 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
     """
     if len(token) > MAX_TOKEN_BYTES:
         raise TokenRejected(
-            TokenReason.TOO_LARGE,
-            f"the token is too long ({len(token)} characters, limit {MAX_TOKEN_BYTES})",
+            TokenReason.TOO_LARGE, f"the token is too long ({len(token)} characters, limit {MAX_TOKEN_BYTES})"
         )
     try:
         key = keys.find_key(jwt.get_unverified_header(token))
@@ -244,10 +236,7 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
         raise TokenRejected(TokenReason.MALFORMED, "the token is not a JSON Web Token") from error
     principal = _extract_principal(claims, rules)
     return TokenUser(
-        principal,
-        _extract_groups(claims, rules),
-        rules.issuer,
-        _check_validity_period(claims, rules, principal, now),
+        principal, _extract_groups(claims, rules), rules.issuer, _check_validity_period(claims, rules, principal, now)
     )
 
 
@@ -284,26 +273,18 @@ def _translate_error(error: jwt.PyJWTError, rules: TokenRules) -> TokenRejected:
             return TokenRejected(TokenReason.SIGNATURE, "the token's signature is invalid")
         case jwt.InvalidIssuerError():
             return TokenRejected(
-                TokenReason.ISSUER,
-                f"the token was not issued by the configured issuer {rules.issuer}",
+                TokenReason.ISSUER, f"the token was not issued by the configured issuer {rules.issuer}"
             )
         case jwt.InvalidAudienceError():
             return TokenRejected(
                 TokenReason.AUDIENCE,
-                f"the token's audience is not {rules.audience!r}; request a token for that audience "
-                "from the provider",
+                f"the token's audience is not {rules.audience!r}; request a token for that audience from the provider",
             )
         case jwt.MissingRequiredClaimError():
-            return TokenRejected(
-                TokenReason.CLAIM_MISSING, f"the token is missing the {error.claim!r} claim"
-            )
+            return TokenRejected(TokenReason.CLAIM_MISSING, f"the token is missing the {error.claim!r} claim")
         case jwt.InvalidAlgorithmError():
-            return TokenRejected(
-                TokenReason.ALGORITHM, "the token's algorithm does not match its key"
-            )
-    return TokenRejected(
-        TokenReason.MALFORMED, f"the token is malformed: {error}"[:MAX_ERROR_CHARS]
-    )
+            return TokenRejected(TokenReason.ALGORITHM, "the token's algorithm does not match its key")
+    return TokenRejected(TokenReason.MALFORMED, f"the token is malformed: {error}"[:MAX_ERROR_CHARS])
 
 
 def _extract_principal(claims: Mapping[str, Any], rules: TokenRules) -> str:
@@ -330,12 +311,9 @@ def _extract_groups(claims: Mapping[str, Any], rules: TokenRules) -> tuple[str, 
     values = claim if isinstance(claim, list) else [claim]
     if len(values) > MAX_GROUPS:
         raise TokenRejected(
-            TokenReason.TOO_MANY_GROUPS,
-            f"the token has too many groups ({len(values)}, limit {MAX_GROUPS})",
+            TokenReason.TOO_MANY_GROUPS, f"the token has too many groups ({len(values)}, limit {MAX_GROUPS})"
         )
-    groups = {
-        name for value in values if (name := _format_principal("group", value, rules)) is not None
-    }
+    groups = {name for value in values if (name := _format_principal("group", value, rules)) is not None}
     return tuple(sorted(groups))
 
 
@@ -345,9 +323,7 @@ def _format_principal(kind: str, value: object, rules: TokenRules) -> str | None
     return principal if value and isinstance(value, str) and is_principal(principal) else None
 
 
-def _check_validity_period(
-    claims: Mapping[str, Any], rules: TokenRules, principal: str, now: datetime
-) -> datetime:
+def _check_validity_period(claims: Mapping[str, Any], rules: TokenRules, principal: str, now: datetime) -> datetime:
     """Checks the time claims, and returns the expiry including clock skew. Raises `TokenRejected`."""
     issued_at, expiry = _parse_time_claim(claims, "iat"), _parse_time_claim(claims, "exp")
     not_before = max(issued_at, _parse_time_claim(claims, "nbf")) if "nbf" in claims else issued_at
@@ -363,8 +339,7 @@ def _check_validity_period(
         )
     if now > expiry + rules.clock_skew:
         raise TokenRejected(
-            TokenReason.EXPIRED,
-            f"the token for {principal} expired at {expiry:%Y-%m-%dT%H:%M:%SZ}; get a new token",
+            TokenReason.EXPIRED, f"the token for {principal} expired at {expiry:%Y-%m-%dT%H:%M:%SZ}; get a new token"
         )
     return expiry + rules.clock_skew
 

@@ -41,9 +41,7 @@ class Attacher:
     tls: Callable[[], ClientTls | None]
     carry: TrafficMeter
 
-    async def attach(
-        self, addresses: Sequence[str], node: str, id: bytes, handler: TunnelHandler
-    ) -> None:
+    async def attach(self, addresses: Sequence[str], node: str, id: bytes, handler: TunnelHandler) -> None:
         """Attaches to the upstream replica that has the tunnel, runs `handler`, and reports the outcome upstream.
 
         `handler` is cancelled if the upstream hop disconnects. If no replica accepts the RPC, a warning is logged.
@@ -102,9 +100,7 @@ class _DialledStream:
         try:
             await self._attacher.carry(size_bytes)
         except (PayloadPostponed, OSError) as error:
-            message = (
-                f"the tunnel is blocked by the uplink limits of {self._attacher.name}: {error}"
-            )
+            message = f"the tunnel is blocked by the uplink limits of {self._attacher.name}: {error}"
             raise TunnelError(message, grpc.StatusCode.RESOURCE_EXHAUSTED) from error
 
     async def _serve(self, handler: TunnelHandler) -> None:

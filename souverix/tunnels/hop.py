@@ -28,9 +28,7 @@ async def read_first_request(requests: AsyncIterator[T]) -> T:
         async with asyncio.timeout(STALL_TIMEOUT_S):
             return await anext(requests)
     except (TimeoutError, StopAsyncIteration) as error:
-        raise TunnelError(
-            "no initial tunnel request was received", StatusCode.INVALID_ARGUMENT
-        ) from error
+        raise TunnelError("no initial tunnel request was received", StatusCode.INVALID_ARGUMENT) from error
 
 
 class ServedStream:
@@ -85,9 +83,7 @@ class Hop:
         """Accepts the downstream RPC and forwards frames until the node closes the tunnel. Raises `TunnelError`."""
         await downstream.send(TunnelFrame())
         await first_done(
-            self._copy_upstream(upstream, downstream),
-            self._copy_downstream(upstream, downstream),
-            downstream.watch(),
+            self._copy_upstream(upstream, downstream), self._copy_downstream(upstream, downstream), downstream.watch()
         )
 
     async def _copy_upstream(self, upstream: TunnelStream, downstream: TunnelStream) -> None:

@@ -2,6 +2,4 @@
 
 import pytest
 
-pytest.register_assert_rewrite(
-    *(f"{__name__}.{module}" for module in ("archive", "log", "records", "trimming"))
-)
+pytest.register_assert_rewrite(*(f"{__name__}.{module}" for module in ("archive", "log", "records", "trimming")))

@@ -19,15 +19,7 @@ from controller.eventlog.errors import Fenced, LogCorrupt
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, LeadershipLease, hash_after
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from tests.contract.log_steps import (
-    NONCE,
-    PATIENCE_S,
-    TTL_S,
-    OpenLog,
-    append_all,
-    follow_until,
-    read_all,
-)
+from tests.contract.log_steps import NONCE, PATIENCE_S, TTL_S, OpenLog, append_all, follow_until, read_all
 
 COMMITS = [f"commit {number} ".encode() * (1 + number % 7) for number in range(25)]
 NUMBERED = list(enumerate(COMMITS))
@@ -90,9 +82,7 @@ class ArchiveContract:
         monkeypatch.setattr(archived_log, "SEGMENT_COMMITS", SEGMENT_COMMITS)
         monkeypatch.setattr(archived_log, "REFRESH_INTERVAL_S", 0.0)
 
-    async def test_reads_are_identical_for_every_trim_point(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_reads_are_identical_for_every_trim_point(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
         assert [(s.first, s.end) for s in await archive_all(log)] == [
@@ -105,9 +95,7 @@ class ArchiveContract:
         await log.append(lease.leadership, await log.head(), b"on")
         await assert_whole(log, [*NUMBERED, (25, b"on")])
 
-    async def test_all_commits_are_readable_after_a_crash_at_any_step(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_all_commits_are_readable_after_a_crash_at_any_step(self, open_log: OpenLog, tmp_path: Path) -> None:
         """Each step is followed by a process that knows nothing but what is in the store and on disk."""
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
@@ -122,9 +110,7 @@ class ArchiveContract:
             await assert_whole(after)
         assert log.start == log.archived_to == 24
 
-    async def test_partially_written_segment_is_ignored(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_partially_written_segment_is_ignored(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
         first = await log.archive_next()
@@ -144,9 +130,7 @@ class ArchiveContract:
         await again.trim(lease.leadership, first)
         await assert_whole(again)
 
-    async def test_fenced_leader_cannot_compact_the_log(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_fenced_leader_cannot_compact_the_log(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
         await archive_all(log)
@@ -193,9 +177,7 @@ class ArchiveContract:
         shutil.copytree(tmp_path / "r1", tmp_path / "r2")
         await assert_whole(late)
 
-    async def test_segments_from_a_diverged_history_are_not_read(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_segments_from_a_diverged_history_are_not_read(self, open_log: OpenLog, tmp_path: Path) -> None:
         """The log was set back to before what they hold, and went on otherwise."""
         lost = await opened(open_log, tmp_path / "lost")
         lease, _ = await filled(lost)
@@ -217,9 +199,7 @@ class ArchiveContract:
             assert again.start == 28
             await assert_whole(again, others)
 
-    async def test_continuity_is_verified_for_archived_offsets(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_continuity_is_verified_for_archived_offsets(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
         seen = Head(6, await log.hash_before(6), NONCE)
@@ -229,9 +209,7 @@ class ArchiveContract:
         other = Head(6, hash_after(seen.hash, b"other"), NONCE)
         assert await check_continuity(Witness(log.identity, other), log) is Continuity.REWOUND
 
-    async def test_maximum_size_commits_are_archived(
-        self, open_log: OpenLog, tmp_path: Path
-    ) -> None:
+    async def test_maximum_size_commits_are_archived(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)
         lease = await log.campaign("a", TTL_S)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(9)]

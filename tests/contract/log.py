@@ -8,24 +8,9 @@ import hashlib
 import pytest
 
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved
-from controller.eventlog.port import (
-    EMPTY_HASH,
-    MAX_COMMIT_BYTES,
-    Head,
-    Leadership,
-    hash_after,
-)
+from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, Head, Leadership, hash_after
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from tests.contract.log_steps import (
-    NONCE,
-    PATIENCE_S,
-    TTL_S,
-    NewLog,
-    OpenLog,
-    append_all,
-    follow_until,
-    read_all,
-)
+from tests.contract.log_steps import NONCE, PATIENCE_S, TTL_S, NewLog, OpenLog, append_all, follow_until, read_all
 
 
 class LogContract:
@@ -54,10 +39,7 @@ class LogContract:
         assert second.identity == identity
         assert await read_all(second, MAX_COMMIT_BYTES) == [(0, b"one"), (1, b"two")]
 
-    async def test_offsets_are_contiguous_and_commits_form_a_sha256_chain(
-        self,
-        open_log: OpenLog,
-    ) -> None:
+    async def test_offsets_are_contiguous_and_commits_form_a_sha256_chain(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         commits = [f"commit {number}".encode() for number in range(5)]
@@ -116,10 +98,7 @@ class LogContract:
             await log.append(lease.leadership, forked, b"two")
         assert await log.head() == head
 
-    async def test_repeated_append_detects_the_existing_commit(
-        self,
-        open_log: OpenLog,
-    ) -> None:
+    async def test_repeated_append_detects_the_existing_commit(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         empty = await log.head()
@@ -139,9 +118,7 @@ class LogContract:
         assert await log.read(0, MAX_COMMIT_BYTES) == [(0, largest)]
         assert await log.head() == head
 
-    async def test_reads_are_bounded_but_never_empty_before_the_end(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_reads_are_bounded_but_never_empty_before_the_end(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         commits = [bytes([number]) * 1000 for number in range(40)]
@@ -163,9 +140,7 @@ class LogContract:
         async with asyncio.timeout(PATIENCE_S):
             assert await follow_until(log, 0, len(commits)) == list(enumerate(commits))
 
-    async def test_followers_see_each_commit_once_during_concurrent_appends(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_followers_see_each_commit_once_during_concurrent_appends(self, open_log: OpenLog) -> None:
         log, standby = await open_log(), await open_log()
         lease = await log.campaign("a", TTL_S)
         commits = [f"commit {number}".encode() for number in range(120)]
@@ -183,9 +158,7 @@ class LogContract:
         assert from_middle.result() == numbered[59:]
         assert same_log.result() == numbered[30:]
 
-    async def test_released_leadership_passes_to_the_next_candidate(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_released_leadership_passes_to_the_next_candidate(self, open_log: OpenLog) -> None:
         first, second = await open_log(), await open_log()
         assert await first.current_leader() is None
         lease = await first.campaign("replica-1@127.0.0.1:1", TTL_S)
@@ -232,9 +205,7 @@ class LogContract:
         await log.append(lease.leadership, seen, b"three")
         assert await check_continuity(witness, log) is Continuity.SAME
 
-    async def test_continuity_check_fails_for_a_rolled_back_or_replaced_log(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_continuity_check_fails_for_a_rolled_back_or_replaced_log(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         one = await log.append(lease.leadership, await log.head(), b"one")

@@ -5,13 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
-from controller.eventlog.port import (
-    CommitAt,
-    Head,
-    Leadership,
-    Log,
-    StoredLog,
-)
+from controller.eventlog.port import CommitAt, Head, Leadership, Log, StoredLog
 
 #: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
 TTL_S = 6.0

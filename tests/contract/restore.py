@@ -75,9 +75,7 @@ class RunningReplica:
 
         def is_current() -> bool:
             guard = self.replica.continuity
-            return file.load() == Witness(
-                self.replica.log.identity, guard.applied_head, guard.fencing_token
-            )
+            return file.load() == Witness(self.replica.log.identity, guard.applied_head, guard.fencing_token)
 
         await until(is_current, "a current witness")
         await self.stop()
@@ -203,9 +201,7 @@ class RestoreContract:
         await store.restore("snapshot")
         assert await write("after-second-restore", late) > incarnation
 
-    async def test_replicas_restored_from_one_backup_share_an_incarnation(
-        self, start: Start, tmp_path: Path
-    ) -> None:
+    async def test_replicas_restored_from_one_backup_share_an_incarnation(self, start: Start, tmp_path: Path) -> None:
         await self._extend(start, "before")
         incarnations = []
         for name in ("r1", "r2"):
@@ -217,9 +213,7 @@ class RestoreContract:
 
         assert incarnations[0] == incarnations[1] > "1"
 
-    async def test_a_root_stops_instead_of_serving_an_empty_log(
-        self, store: RestorableStore, start: Start
-    ) -> None:
+    async def test_a_root_stops_instead_of_serving_an_empty_log(self, store: RestorableStore, start: Start) -> None:
         await self._extend(start)
         await store.save("empty")
         root = await start("r1")

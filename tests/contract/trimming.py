@@ -11,15 +11,7 @@ import pytest
 
 from controller.eventlog.errors import Fenced, HeadMoved, Trimmed
 from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, Head, Leadership, StoredLog
-from tests.contract.log_steps import (
-    NONCE,
-    PATIENCE_S,
-    TTL_S,
-    NewLog,
-    OpenLog,
-    append_all,
-    follow_until,
-)
+from tests.contract.log_steps import NONCE, PATIENCE_S, TTL_S, NewLog, OpenLog, append_all, follow_until
 
 POLL_S = 0.02
 COMMITS = [f"commit {number}".encode() for number in range(10)]
@@ -59,10 +51,7 @@ class TrimmingContract:
         await written(log)
         assert await log.start() == Head(0, EMPTY_HASH, NONCE)
 
-    async def test_trimmed_log_rejects_only_reads_before_its_start(
-        self,
-        open_log: OpenLog,
-    ) -> None:
+    async def test_trimmed_log_rejects_only_reads_before_its_start(self, open_log: OpenLog) -> None:
         log = await open_log()
         leadership = await written(log)
         start = await place(log, 4)
@@ -133,9 +122,7 @@ class TrimmingContract:
             await paused.trim(lease.leadership, await paused.start(), await place(paused, 4))
         assert await successor.read(0, MAX_COMMIT_BYTES) == NUMBERED
 
-    async def test_space_is_reclaimed_without_losing_retained_commits(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_space_is_reclaimed_without_losing_retained_commits(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         empty = await in_use(log)

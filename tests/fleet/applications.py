@@ -61,9 +61,7 @@ class Application:
 def limit_load(at: Controller, maximum: int, domain: str = "") -> None:
     """Creates the policy `limits` with an upper limit for every load. `domain` defaults to the controller's own."""
     spec = policy_pb2.PolicySpec(value_limits=[{"value": f"{APP}.load", "max": maximum}])
-    at.api.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=domain or at.name, policy_id="limits", spec=spec)
-    )
+    at.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=domain or at.name, policy_id="limits", spec=spec))
 
 
 class Applications:
@@ -84,15 +82,11 @@ class Applications:
             f"components.{APP}.inspect_interval_s": INSPECT_INTERVAL_S,
         }
 
-    def _run_updater(
-        self, _program: Path, verb: str, environment: Mapping[str, str], *_: object
-    ) -> CallResult:
+    def _run_updater(self, _program: Path, verb: str, environment: Mapping[str, str], *_: object) -> CallResult:
         return self._by_node[environment["NODE"]].run_verb(verb, environment["SOUVERIX_VERSION"])
 
 
-def patch_updater_service(
-    patch: pytest.MonkeyPatch, run_updater: Callable[..., CallResult]
-) -> None:
+def patch_updater_service(patch: pytest.MonkeyPatch, run_updater: Callable[..., CallResult]) -> None:
     """Runs each agent's updater service as a task, which calls `run_updater` instead of starting programs.
 
     The components of a node run independently, so one step must not change several of them.
@@ -111,9 +105,7 @@ async def _run_updater_service(settings_file: Path, state_dir: Path, stop: async
             name: Component(name, settings, state_dir, state_dir)
             for name, settings in service_settings.components.items()
         }
-        added = applications.Applications(
-            service_settings, state_dir, state_dir, pins_file_path(settings_file)
-        )
+        added = applications.Applications(service_settings, state_dir, state_dir, pins_file_path(settings_file))
         while not stop.is_set():
             added.refresh(components)
             await wait_for_any(stop, timeout_s=min(each.step() for each in components.values()))

@@ -30,9 +30,7 @@ async def console_client(
     context = Context(server=(at or fleet.root).address, tls=str(fleet.credentials_of(user)))
     async with AsyncClient(context) as client:
         app = create_app(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
-        async with httpx.AsyncClient(
-            transport=httpx.ASGITransport(app), base_url="http://127.0.0.1/"
-        ) as browser:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1/") as browser:
             await browser.get("/?key=key")
             yield browser
 

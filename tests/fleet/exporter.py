@@ -77,8 +77,7 @@ class ExporterHost(Host):
         return [
             record.value or b""
             for record in self._kafka.list_records(Topic.AUDIT)
-            if record.key.startswith(self.prefix)
-            and ("ce_type", f"souverix.v1.{message}") in record.headers
+            if record.key.startswith(self.prefix) and ("ce_type", f"souverix.v1.{message}") in record.headers
         ]
 
     def assert_mirrors_api(self, lost_entries: Sequence[bytes] = ()) -> None:

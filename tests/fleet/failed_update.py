@@ -21,10 +21,7 @@ def add_node_with_failed_update(fleet: Fleet) -> None:
     _, on_change, on_finished = run.call_args.args
     till = node_pb2.ComponentState(name="till", version="1.0")
     update = till.updates.add(
-        version="2.0",
-        previous_version="1.0",
-        reason=REASON,
-        start_time={"seconds": int(time.time())},
+        version="2.0", previous_version="1.0", reason=REASON, start_time={"seconds": int(time.time())}
     )
     with patch.object(Components, "describe", lambda _, report: report.components.append(till)):
         for state in (node_pb2.UPDATE_STATE_APPLYING, node_pb2.UPDATE_STATE_ROLLED_BACK):
@@ -32,11 +29,6 @@ def add_node_with_failed_update(fleet: Fleet) -> None:
             on_change()
             fleet.advance(seconds=20)
         on_finished(
-            "till",
-            Update(
-                target=Target(version="2.0"),
-                previous=Target(version="1.0"),
-                state=UpdateState.ROLLED_BACK,
-            ),
+            "till", Update(target=Target(version="2.0"), previous=Target(version="1.0"), state=UpdateState.ROLLED_BACK)
         )
         fleet.advance(seconds=5)

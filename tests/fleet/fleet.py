@@ -35,12 +35,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from souverix.node.process import run_node
 from souverix.node.relay.process import run_relay
-from souverix.node.settings import (
-    AGENT_REQUIRES,
-    DEFAULT_REPORT_INTERVAL_S,
-    RELAY_REQUIRES,
-    load_settings,
-)
+from souverix.node.settings import AGENT_REQUIRES, DEFAULT_REPORT_INTERVAL_S, RELAY_REQUIRES, load_settings
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.v1 import attention_pb2, node_pb2
@@ -84,17 +79,11 @@ async def _serve_relay(settings_file: Path) -> None:
 class Controller(Host):
     """The host of one domain's controller. Its `name` is the domain ID. Users reach it even during a partition."""
 
-    def __init__(
-        self, fleet: Fleet, domain: str, parent: Controller | None, *, host: str = ""
-    ) -> None:
+    def __init__(self, fleet: Fleet, domain: str, parent: Controller | None, *, host: str = "") -> None:
         self._fleet = fleet
         self._port, self._enrollment_port = next(PORTS), next(PORTS)
         super().__init__(
-            domain,
-            fleet.directory / (host or domain),
-            _serve_controller,
-            parent,
-            f"{LOOPBACK}:{self._port}",
+            domain, fleet.directory / (host or domain), _serve_controller, parent, f"{LOOPBACK}:{self._port}"
         )
         self.id = f"{domain}-control"
         self.enrollment_address = f"{LOOPBACK}:{self._enrollment_port}"
@@ -124,13 +113,7 @@ class Controller(Host):
             self.configure({"backup.directory": ""})
         return output
 
-    def ctl(
-        self,
-        *arguments: object,
-        user: str = "",
-        code: int | None = 0,
-        stdin: str | bytes | None = None,
-    ) -> Output:
+    def ctl(self, *arguments: object, user: str = "", code: int | None = 0, stdin: str | bytes | None = None) -> Output:
         """Runs `souverixctl` against this controller, and asserts its exit code unless `code` is None.
 
         The first argument may contain several words, which are split as in a shell.
@@ -181,9 +164,7 @@ class Controller(Host):
 
     def attention(self, kind: str, **fields: Any) -> list[attention_pb2.AttentionItem]:
         """Returns the open attention items of a kind, such as `NODE_DRIFT`."""
-        request = attention_pb2.ListAttentionItemsRequest(
-            kinds=[f"ATTENTION_KIND_{kind}"], **fields
-        )
+        request = attention_pb2.ListAttentionItemsRequest(kinds=[f"ATTENTION_KIND_{kind}"], **fields)
         return list(self.api.ListAttentionItems(request).items)
 
     def create_token(self, *options: object) -> str:
@@ -225,11 +206,7 @@ class Controller(Host):
         return public_key
 
     def grant_key(
-        self,
-        public_key: str,
-        *genesis_options: object,
-        root_key: Path | None = None,
-        code: int | None = 0,
+        self, public_key: str, *genesis_options: object, root_key: Path | None = None, code: int | None = 0
     ) -> Output:
         """Grants this controller's next key at its parent, or with the offline root key."""
         command = f"federation change-key {self.id} --grant {public_key}"
@@ -237,18 +214,9 @@ class Controller(Host):
             return self.upstream.ctl(command, code=code)
         offline = self._fleet.offline_dir
         genesis = offline / "last-genesis.bin"
-        files = (
-            "--root-key",
-            root_key or offline / "root-key.pem",
-            "--previous",
-            genesis,
-            "--out",
-            genesis,
-        )
+        files = ("--root-key", root_key or offline / "root-key.pem", "--previous", genesis, "--out", genesis)
         arguments = ("genesis", "--grant", public_key, *files, *genesis_options)
-        signed = run_command(
-            souverix_controller, (*arguments, "--passphrase-file", offline / "passphrase"), 0
-        )
+        signed = run_command(souverix_controller, (*arguments, "--passphrase-file", offline / "passphrase"), 0)
         assert f"{command} --genesis {genesis}" in signed.out
         return self.ctl(command, "--genesis", genesis, code=code)
 
@@ -277,10 +245,7 @@ class Controller(Host):
     def confirm_membership(self, *options: object, code: int | None = 0) -> Output:
         """Runs `souverixctl federation confirm-membership`, which ends recovery mode."""
         return self.ctl(
-            "federation confirm-membership --reason reviewed --yes",
-            self.restore_proof_option(),
-            *options,
-            code=code,
+            "federation confirm-membership --reason reviewed --yes", self.restore_proof_option(), *options, code=code
         )
 
     def export_bundle(self, to: Controller, *options: object) -> list[Path]:
@@ -316,22 +281,13 @@ class Fleet:
     def init(self) -> None:
         """Creates the federation, starts its root controller, and enrolls the first administrator."""
         token = self.root.install(
-            "init",
-            ROOT,
-            f"--trust-domain={TRUST_DOMAIN}",
-            f"--admin={ADMIN}",
-            f"--offline-dir={self.offline_dir}",
+            "init", ROOT, f"--trust-domain={TRUST_DOMAIN}", f"--admin={ADMIN}", f"--offline-dir={self.offline_dir}"
         ).out.strip()
         self.launch(self.root)
         self.ctl("--context", ADMIN, "auth", "join", token)
 
     def add_controller(
-        self,
-        domain: str,
-        parent: Controller | None = None,
-        *,
-        level: str = "local",
-        settings: Settings | None = None,
+        self, domain: str, parent: Controller | None = None, *, level: str = "local", settings: Settings | None = None
     ) -> Controller:
         """Joins a new domain to `parent`, or to the root, and starts its controller."""
         parent = parent or self.root
@@ -340,9 +296,7 @@ class Fleet:
         self.launch(controller, settings)
         return controller
 
-    def add_air_gapped_controller(
-        self, domain: str, parent: Controller | None = None
-    ) -> Controller:
+    def add_air_gapped_controller(self, domain: str, parent: Controller | None = None) -> Controller:
         """Joins an autonomous zone by files. It has a local administrator, and has not imported any bundle yet."""
         parent = parent or self.root
         zone = Controller(self, domain, parent)
@@ -373,9 +327,7 @@ class Fleet:
     def add_relay(self, name: str, controller: Controller | None = None) -> Host:
         """Enrolls a relay at `controller`, or at the root, and starts it."""
         controller = controller or self.root
-        relay = Host(
-            name, self.directory / name, _serve_relay, controller, f"{LOOPBACK}:{next(PORTS)}"
-        )
+        relay = Host(name, self.directory / name, _serve_relay, controller, f"{LOOPBACK}:{next(PORTS)}")
         relay.directory.mkdir()
         relay.settings_file.touch()
         settings = {
@@ -396,9 +348,7 @@ class Fleet:
         """Enrolls a user at the root, optionally with a role in a domain. Returns the name."""
         self.ctl("--context", name, "auth", "join", self.root.create_token("--user", name))
         if role:
-            self.root.ctl(
-                "create", "role-binding", domain, "--role", role, "--member", f"user:{name}"
-            )
+            self.root.ctl("create", "role-binding", domain, "--role", role, "--member", f"user:{name}")
             self.advance(seconds=JOIN_TIME_S)
         return name
 
@@ -409,9 +359,7 @@ class Fleet:
         """
         name = f"{controller.name}-admin"
         self.ctl("--context", name, "auth", "join", controller.create_token("--user", name))
-        controller.ctl(
-            "create role-binding", controller.name, "--role=domain-admin", f"--member=user:{name}"
-        )
+        controller.ctl("create role-binding", controller.name, "--role=domain-admin", f"--member=user:{name}")
         controller.admin = name
         self.advance(seconds=JOIN_TIME_S)
 
@@ -427,14 +375,9 @@ class Fleet:
         """Returns the directory with a user's certificate and key."""
         return self.directory / "users" / user
 
-    def ctl(
-        self, *arguments: object, code: int | None = 0, stdin: str | bytes | None = None
-    ) -> Output:
+    def ctl(self, *arguments: object, code: int | None = 0, stdin: str | bytes | None = None) -> Output:
         """Runs `souverixctl`. Each user has a context of the same name; the administrator's is the default."""
-        environment = {
-            "SOUVERIX_CONTEXTS": str(self.directory / "users" / "contexts.toml"),
-            "COLUMNS": "200",
-        }
+        environment = {"SOUVERIX_CONTEXTS": str(self.directory / "users" / "contexts.toml"), "COLUMNS": "200"}
         return run_command(_Souverixctl("souverixctl"), arguments, code, environment, stdin)
 
     def advance(self, *, seconds: float) -> None:

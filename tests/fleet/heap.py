@@ -53,14 +53,8 @@ def _iter_roots() -> Iterator[tuple[str, object]]:
     """Yields the controllers' global variables, and the local variables of their waiting tasks."""
     for name, module in sorted(sys.modules.items()):
         if name.startswith(PACKAGES):
-            yield from (
-                (f"{name}.{key}", value)
-                for key, value in vars(module).items()
-                if not key.startswith("__")
-            )
-    coroutines = [
-        value for value in gc.get_objects() if type(value) in (CoroutineType, AsyncGeneratorType)
-    ]
+            yield from ((f"{name}.{key}", value) for key, value in vars(module).items() if not key.startswith("__"))
+    coroutines = [value for value in gc.get_objects() if type(value) in (CoroutineType, AsyncGeneratorType)]
     for coroutine in sorted(coroutines, key=lambda coroutine: coroutine.__qualname__):
         frame = coroutine.cr_frame if type(coroutine) is CoroutineType else coroutine.ag_frame
         if frame is not None and frame.f_globals["__name__"].startswith(PACKAGES):

@@ -23,18 +23,14 @@ from tools.lab.stubs import Stub
 def create_policy(at: Controller, name: str, version: str = "v1", **fields: Any) -> Any:
     """Creates a policy that holds only a version label, and returns the response."""
     domain, policy_id = name.split("/")
-    request = policy_pb2.CreatePolicyRequest(
-        domain=domain, policy_id=policy_id, spec={"version": version}, **fields
-    )
+    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy_id, spec={"version": version}, **fields)
     return at.api.CreatePolicy(request)
 
 
 def update_policy(at: Controller, name: str, version: str, etag: str = "") -> Any:
     """Changes a policy's version label, and returns the response."""
     domain, policy_id = name.split("/")
-    policy = policy_pb2.Policy(
-        name=f"domains/{domain}/policies/{policy_id}", spec={"version": version}, etag=etag
-    )
+    policy = policy_pb2.Policy(name=f"domains/{domain}/policies/{policy_id}", spec={"version": version}, etag=etag)
     return at.api.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy))
 
 
@@ -68,8 +64,7 @@ def stream_heads(at: Controller, domain: str, *, audit: bool = True) -> dict[str
     return {
         str(status.stream): (status.received, status.chain_hash)
         for status in at.api.ListStreams(controller_pb2.ListStreamsRequest(domain=domain)).streams
-        if status.stream.lane != stream_pb2.LANE_LOCAL
-        and (audit or status.stream.lane != stream_pb2.LANE_AUDIT)
+        if status.stream.lane != stream_pb2.LANE_LOCAL and (audit or status.stream.lane != stream_pb2.LANE_AUDIT)
     }
 
 
@@ -81,9 +76,7 @@ def incarnation(at: Controller) -> str:
 def count_incarnations(at: Controller) -> int:
     """Returns the number of incarnations in which the controller has written, including the current one."""
     rows = at.api.ListStreams(controller_pb2.ListStreamsRequest()).streams
-    return len(
-        {incarnation(at), *(r.stream.incarnation for r in rows if r.stream.controller == at.id)}
-    )
+    return len({incarnation(at), *(r.stream.incarnation for r in rows if r.stream.controller == at.id)})
 
 
 def open_conflicts(at: Controller) -> list[conflict_pb2.Conflict]:
@@ -127,9 +120,7 @@ def continuous_writes(at: Controller, *, interval_s: float) -> Iterator[dict[str
     async def write() -> None:
         while not stopping:
             policy_id = f"load-{len(acknowledged)}"
-            request = policy_pb2.CreatePolicyRequest(
-                domain=at.name, policy_id=policy_id, spec={"version": "v1"}
-            )
+            request = policy_pb2.CreatePolicyRequest(domain=at.name, policy_id=policy_id, spec={"version": "v1"})
             async with open_channel(at.address, (), at.client_tls()) as channel:
                 await Stub(channel).CreatePolicy(request)
             acknowledged[policy_id] = "v1"

@@ -57,9 +57,7 @@ def run_command(
     words = [str(argument) for argument in arguments]
     result = CliRunner().invoke(program, words, stdin, environment, catch_exceptions=False)
     output = Output(result.exit_code, result.stdout, result.stderr)
-    assert code in (None, output.code), (
-        f"{' '.join(words)}: exit code {output.code}\n{result.output}"
-    )
+    assert code in (None, output.code), f"{' '.join(words)}: exit code {output.code}\n{result.output}"
     return output
 
 

@@ -102,11 +102,7 @@ class Sites:
     def add_node(self, name: str, controller: Controller | None = None, **labels: str) -> Daemon:
         """Adds a node with the given labels at `controller`, or at the root."""
         daemon = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json")
-        component = {
-            "updater": "/bin/true",
-            "before_change": str(_HOOK),
-            "environment": {"NODE": name},
-        }
+        component = {"updater": "/bin/true", "before_change": str(_HOOK), "environment": {"NODE": name}}
         daemon.host = self.fleet.add_node(name, controller, settings={"components.sip": component})
         if labels:
             pairs = (f"{key}={value}" for key, value in labels.items())
@@ -131,9 +127,7 @@ class Sites:
             self.add_node(f"{site}-b", controller, pair=site, side="b"),
         )
 
-    def commit(
-        self, version: str, strategy: Strategy | None, name: str = "global/sip", **values: object
-    ) -> None:
+    def commit(self, version: str, strategy: Strategy | None, name: str = "global/sip", **values: object) -> None:
         """Writes the repository's policy. `values` are the daemon's configuration."""
         component: dict[str, Any] = {"targetVersion": version}
         if values:
@@ -158,9 +152,7 @@ class Sites:
         """Applies the repository as the documented pipeline does, and expects the exit code `code`."""
         return self.ctl("apply --prune --yes -f", self.file, code=code)
 
-    def push(
-        self, version: str, strategy: Strategy | None, name: str = "global/sip", **values: object
-    ) -> None:
+    def push(self, version: str, strategy: Strategy | None, name: str = "global/sip", **values: object) -> None:
         """Commits and applies a policy."""
         self.commit(version, strategy, name, **values)
         self.run_ci()
@@ -179,9 +171,7 @@ class Sites:
         """Runs the fleet for a period of virtual time."""
         self.fleet.advance(seconds=seconds)
 
-    def wait_until(
-        self, condition: Callable[[], object], timeout_s: int = 900, step_s: int = 2
-    ) -> None:
+    def wait_until(self, condition: Callable[[], object], timeout_s: int = 900, step_s: int = 2) -> None:
         """Runs the fleet until `condition` returns a true value. Fails after `timeout_s` of virtual time."""
         for _ in range(0, timeout_s, step_s):
             if condition():
@@ -197,9 +187,7 @@ class Sites:
             outage_s += not any(daemon.is_up for daemon in group)
         return outage_s
 
-    def _run_program(
-        self, program: Path, verb: str, environment: Mapping[str, str], *_: object
-    ) -> CallResult:
+    def _run_program(self, program: Path, verb: str, environment: Mapping[str, str], *_: object) -> CallResult:
         daemon = self._daemons[environment["NODE"]]
         return daemon.run_hook(verb) if program == _HOOK else daemon.run_verb(verb, environment)
 

@@ -54,15 +54,9 @@ def fail_over_to_standby(controller: Controller) -> Iterator[str]:
             shutil.copytree(leader_dir / name, data_dir / name)
     shutil.copy(leader_dir / "format", data_dir)
     listeners = {key: f"{LOOPBACK}:{next(PORTS)}" for key in ("address", "enrollment_address")}
-    _virtual_addresses.update(
-        {address: settings["listen"][key] for key, address in listeners.items()}
-    )
+    _virtual_addresses.update({address: settings["listen"][key] for key, address in listeners.items()})
     controller.configure(
-        {
-            "controller.replica": replica,
-            "controller.data_dir": str(data_dir),
-            "listen": settings["listen"] | listeners,
-        }
+        {"controller.replica": replica, "controller.data_dir": str(data_dir), "listen": settings["listen"] | listeners}
     )
     with controller.replace_daemon():
         controller.configure({"listen": settings["listen"]})

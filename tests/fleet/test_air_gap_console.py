@@ -94,9 +94,7 @@ OpenConsole = Callable[..., Browser]
 
 
 @pytest.fixture
-def open_console(
-    fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[OpenConsole]:
+def open_console(fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OpenConsole]:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(spool, "MIN_FREE_BYTES", 0)
     monkeypatch.setattr(handlers, "WAIT_S", 60)
@@ -189,9 +187,7 @@ def test_the_export_warns_about_a_missing_payload(
     assert f"needs payload {digest}" in open_console(fleet.root).export(island).text
 
 
-def test_invalid_export_settings_are_explained(
-    fleet: Fleet, island: Controller, open_console: OpenConsole
-) -> None:
+def test_invalid_export_settings_are_explained(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:
     browser = open_console(fleet.root)
 
     form = browser.export(island, {"volume-size": "large"})
@@ -272,9 +268,7 @@ def test_only_the_reviewed_upload_is_imported_and_only_once(
     assert len(audit_entries(island, "ImportBundle")) == import_count + 1
 
 
-def test_a_bundle_is_imported_with_rollouts_paused(
-    fleet: Fleet, island: Controller, open_console: OpenConsole
-) -> None:
+def test_a_bundle_is_imported_with_rollouts_paused(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:
     node = fleet.add_node("i1", island)
     fleet.root.ctl("create policy global/base --config app:level=1 --yes")
     fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
@@ -293,9 +287,7 @@ def test_a_bundle_is_imported_with_rollouts_paused(
     assert "Resume" in text_of(browser.get(rollout))
 
 
-def test_an_operator_can_import_but_not_pause(
-    fleet: Fleet, island: Controller, open_console: OpenConsole
-) -> None:
+def test_an_operator_can_import_but_not_pause(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:
     operator = fleet.add_user("olga", "operator")
     fleet.root.send_bundle(island)
     fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
@@ -330,9 +322,7 @@ def test_a_transfer_needs_its_session_and_the_form_token(
     assert policies(island, "global") == {}
 
 
-def test_a_viewer_can_neither_export_nor_upload(
-    fleet: Fleet, island: Controller, open_console: OpenConsole
-) -> None:
+def test_a_viewer_can_neither_export_nor_upload(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:
     browser = open_console(fleet.root, fleet.add_user("vera", "viewer"))
 
     assert "do not have permission" in browser.get("/domains/global/bundles").text
@@ -367,12 +357,7 @@ def test_transfers_are_limited_in_number_and_lifetime(
     ],
 )
 def test_an_upload_beyond_a_limit_is_discarded(
-    fleet: Fleet,
-    open_console: OpenConsole,
-    monkeypatch: pytest.MonkeyPatch,
-    limit: str,
-    value: int,
-    message: str,
+    fleet: Fleet, open_console: OpenConsole, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, message: str
 ) -> None:
     monkeypatch.setattr(spool, limit, value)
     browser = open_console(fleet.root)
@@ -387,9 +372,7 @@ def test_an_upload_beyond_a_limit_is_discarded(
 def test_an_interrupted_upload_is_discarded(fleet: Fleet, open_console: OpenConsole) -> None:
     browser = open_console(fleet.root)
     form = {"token": browser.console.form_token}
-    request = httpx.Request(
-        "POST", "http://host", data=form, files={"files": ("a.svxb", b"x" * 99)}
-    )
+    request = httpx.Request("POST", "http://host", data=form, files={"files": ("a.svxb", b"x" * 99)})
 
     response = browser.post_raw("/bundles/upload", request.read()[:-50], request.headers)
 

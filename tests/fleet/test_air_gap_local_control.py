@@ -119,9 +119,7 @@ def test_a_local_retry_lifts_the_automatic_stop_of_a_site_each_time(island: Zone
     island.sites.fleet.root.send_bundle(island.controller)
 
     for attempt_count in (1, 2):
-        island.sites.wait_until(
-            lambda: island.share.get("state") == "ROLLOUT_STATE_PAUSED", timeout_s=200, step_s=10
-        )
+        island.sites.wait_until(lambda: island.share.get("state") == "ROLLOUT_STATE_PAUSED", timeout_s=200, step_s=10)
         assert island.node.versions.count("2.0") == attempt_count
         island.node.crashes_on = "2.0" if attempt_count == 1 else "bad"
         island.ctl("rollout retry global/sip")
@@ -275,8 +273,7 @@ def test_a_zone_user_reads_inherited_policies_but_nothing_about_siblings(sites: 
     assert all("sip" in output for output in outputs[:2] + outputs[3:])
     for command in ("get policy", "rollout status", "rollout history"):
         hidden, missing = (
-            sites.ctl(command, f"global/{name}", user=user, code=None).err
-            for name in ("for-west", "for-none")
+            sites.ctl(command, f"global/{name}", user=user, code=None).err for name in ("for-west", "for-none")
         )
         assert "not found" in hidden
         assert hidden == missing.replace("for-none", "for-west")
@@ -298,18 +295,11 @@ def test_the_console_pauses_an_inherited_rollout_in_one_subtree(sites: Sites) ->
     assert "in=east" in page
     assert "View full rollout" not in page
     assert sites.get_state() != "PAUSED"
-    assert (
-        "user:eva paused this rollout in"
-        in console_page(fleet, "/domains/global/rollouts/sip").text
-    )
-    assert (
-        "/do/resume-rollout?" in console_page(fleet, "/domains/global/rollouts/sip", user=user).text
-    )
+    assert "user:eva paused this rollout in" in console_page(fleet, "/domains/global/rollouts/sip").text
+    assert "/do/resume-rollout?" in console_page(fleet, "/domains/global/rollouts/sip", user=user).text
 
 
-def test_a_node_that_joins_during_a_local_pause_gets_the_revision_that_the_site_runs(
-    island: Zone,
-) -> None:
+def test_a_node_that_joins_during_a_local_pause_gets_the_revision_that_the_site_runs(island: Zone) -> None:
     sites = island.sites
     island.release("2.0")
     island.deliver("2.0")
@@ -335,9 +325,7 @@ def test_an_abort_returns_late_nodes_to_the_revision_that_they_joined_with(sites
     assert zone.node.versions == ["2.0", "1.0"]
 
 
-def test_a_revision_that_was_paused_after_its_rollout_remains_the_rollback_target(
-    zone: Zone,
-) -> None:
+def test_a_revision_that_was_paused_after_its_rollout_remains_the_rollback_target(zone: Zone) -> None:
     zone.release("2.0")
     zone.ctl("rollout pause global/sip")
     zone.release("3.0")

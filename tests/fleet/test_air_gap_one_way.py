@@ -64,9 +64,7 @@ def test_a_site_that_fell_silent_gets_the_releases_for_all_tags(sites: Sites) ->
     sites.wait_until(lambda: gateway.version == "2.0")
 
 
-def test_releases_arrive_after_the_parent_has_pruned_its_log(
-    sites: Sites, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_releases_arrive_after_the_parent_has_pruned_its_log(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     island, read_commits = sites.fleet.add_air_gapped_controller("island"), Replica.read_commits
     sites.add_node("n1")
     deliver(sites, island)
@@ -74,13 +72,8 @@ def test_releases_arrive_after_the_parent_has_pruned_its_log(
 
     async def read_pruned(replica: Replica, *arguments: Any, **options: Any) -> list[Commit]:
         """Stands in for the pruning worker, which is a process."""
-        commits, domain = (
-            await read_commits(replica, *arguments, **options),
-            replica.config.controller.domain,
-        )
-        finder = SupersededEventFinder(
-            lambda stream: can_prune_stream(replica.state, domain, stream), lambda *_: True
-        )
+        commits, domain = (await read_commits(replica, *arguments, **options), replica.config.controller.domain)
+        finder = SupersededEventFinder(lambda stream: can_prune_stream(replica.state, domain, stream), lambda *_: True)
         for commit in reversed(commits):
             finder.scan(commit)
         pruned_streams.update(finder.events)

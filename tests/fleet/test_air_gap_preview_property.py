@@ -28,14 +28,7 @@ SETTLE_S = 120
 EDITS_PER_TRIP = 3
 
 #: The `souverixctl get` arguments for each kind of resource that a preview must list. The root's commands do not count.
-LISTINGS = (
-    "policies",
-    "artifacts",
-    "jobs",
-    "commands --domain island",
-    "role-bindings",
-    "revocations",
-)
+LISTINGS = ("policies", "artifacts", "jobs", "commands --domain island", "role-bindings", "revocations")
 
 Resources = dict[str, Any]
 
@@ -59,9 +52,7 @@ def test_the_preview_equals_what_the_import_does(sites: Sites, seed: int) -> Non
         sites.wait(choices.choice((1, SETTLE_S)))
         in_transit += root.export_bundle(island)
         # Bundles arrive late, repeatedly, together and out of order.
-        history.check_import(
-            choices.sample(in_transit[-2:], 1) + in_transit[-1:] * choices.randrange(2)
-        )
+        history.check_import(choices.sample(in_transit[-2:], 1) + in_transit[-1:] * choices.randrange(2))
         if choices.random() < 0.5:
             history.check_return()
     history.check_import(root.export_bundle(island))
@@ -118,9 +109,7 @@ class History:
             toggle_policy,
             toggle_policy,
             lambda version: create_policy(island, "island/local", version),
-            lambda _: root.ctl(
-                "create policy global/db --node-tag db --secret db:key=- --yes", stdin=SECRET
-            ),
+            lambda _: root.ctl("create policy global/db --node-tag db --secret db:key=- --yes", stdin=SECRET),
             lambda version: root.ctl(f"set desired-state {pick_node()} --version sip={version}"),
             lambda _: root.ctl(f"set node {pick_node()} --tag lab"),
             lambda _: root.ctl(f"command restart {pick_node()} --component sip --yes"),
@@ -168,9 +157,7 @@ def check_changes(at: Controller, exporter: Controller, files: list[Path]) -> An
         for count in ("eventsApplied", "eventsRepeated", "rejectedBatches"):
             assert expected.get(count) == result.get(count)
     changes = {
-        change["name"]: change
-        for change in review.json["preview"].get("changes", ())
-        if is_visible_in_listings(change)
+        change["name"]: change for change in review.json["preview"].get("changes", ()) if is_visible_in_listings(change)
     }
     operations = {name: change["operation"].rpartition("_")[2] for name, change in changes.items()}
     assert operations == find_operations(before, after)

@@ -105,9 +105,7 @@ def export_volumes(fleet: Fleet, island: Controller) -> list[Path]:
 # The preview.
 
 
-def test_a_dry_run_names_what_will_change(
-    sites: Sites, island: Controller, site_node: Daemon
-) -> None:
+def test_a_dry_run_names_what_will_change(sites: Sites, island: Controller, site_node: Daemon) -> None:
     text = dry_run_text(island, *sites.fleet.root.export_bundle(island))
 
     assert f"policy global/sip created by user:{island.admin}" in text
@@ -167,9 +165,7 @@ def test_the_export_summary_ignores_what_happens_while_the_volumes_are_written(
     assert "(sip 2.0) of policy global/sip; revision 2-" in export.err
 
 
-def test_a_withheld_job_is_shown_again_when_it_is_released(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_withheld_job_is_shown_again_when_it_is_released(sites: Sites, island: Controller) -> None:
     root, daemon = sites.fleet.root, sites.add_node("i1", island)
     sites.add_node("n1")
     root.ctl("create job global/restart --soak-time 10s --yes --action", "restart sip")
@@ -226,16 +222,11 @@ def test_an_installation_and_a_removal_name_their_nodes(
     for module in ("runner", "installation"):
         monkeypatch.setattr(f"souverix.node.updates.{module}.run_updater", run_updater)
     host.stop()
-    host.configure(
-        {"applications": {"updaters": ["files"], "directory": str(archive.with_name("apps"))}}
-    )
+    host.configure({"applications": {"updaters": ["files"], "directory": str(archive.with_name("apps"))}})
     host.start()
     sites.wait(10)
     archive.write_bytes(tar_of({"souverix.toml": 'component = "shop"\nupdater = "files"'}))
-    sites.ctl(
-        "create artifact global/shop --kind files --component shop --component-version 1 --payload",
-        archive,
-    )
+    sites.ctl("create artifact global/shop --kind files --component shop --component-version 1 --payload", archive)
 
     for command, updater, phrase in (
         ("create policy global/shop --version shop=1", "files", "is installed"),
@@ -296,9 +287,7 @@ def test_text_from_the_bundle_cannot_forge_a_line_on_a_terminal(
     prefixes = ["\n", "\r", "\x1b[666D", "\x9b666D", "\u2028", "\u202e", "\u754c" * 20]
     prefixes += (" " * count for count in range(columns))
     spec = {"components": {"app": {"configuration": {each + forged: 1 for each in prefixes}}}}
-    fleet.root.api.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain="global", policy_id="sip", spec=spec)
-    )
+    fleet.root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="sip", spec=spec))
     [bundle] = fleet.root.export_bundle(island)
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
     monkeypatch.setattr("shutil.get_terminal_size", lambda **_: os.terminal_size((columns, 24)))
@@ -410,9 +399,7 @@ def test_several_volumes_are_previewed_together(fleet: Fleet, island: Controller
 
 
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])
-def test_a_missing_volume_is_named(
-    fleet: Fleet, island: Controller, options: tuple[str, ...]
-) -> None:
+def test_a_missing_volume_is_named(fleet: Fleet, island: Controller, options: tuple[str, ...]) -> None:
     first, _, third = export_volumes(fleet, island)
 
     assert "without volumes 2, 3 of 3" in island.ctl("bundle import", first).err
@@ -422,9 +409,7 @@ def test_a_missing_volume_is_named(
     assert not policies(island, "global")
 
 
-def test_events_after_a_missing_volume_are_not_reported_as_known(
-    fleet: Fleet, island: Controller
-) -> None:
+def test_events_after_a_missing_volume_are_not_reported_as_known(fleet: Fleet, island: Controller) -> None:
     island.send_bundle(fleet.root)
     noise = random.Random(1)
     for number in range(105):
@@ -447,9 +432,7 @@ def test_events_after_a_missing_volume_are_not_reported_as_known(
 def test_an_interactive_import_lists_the_changes_and_asks(
     fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "click.testing._NamedTextIOWrapper.isatty", lambda self: self.name == "<stdin>"
-    )
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda self: self.name == "<stdin>")
     create_policy(fleet.root, "global/sip")
     bundle = fleet.root.export_bundle(island)
 
@@ -506,9 +489,7 @@ def test_paused_rollouts_start_no_node_even_during_a_slow_import(
     assert site_node.versions == ["2.1"]
 
 
-def test_the_rollout_of_the_sites_own_policy_is_paused_too(
-    sites: Sites, island: Controller
-) -> None:
+def test_the_rollout_of_the_sites_own_policy_is_paused_too(sites: Sites, island: Controller) -> None:
     root, daemon = sites.fleet.root, sites.add_node("i1", island)
     island.send_bundle(root)
     root.ctl("create policy island/sip --version sip=2.0 --soak-time 10s --yes")
@@ -521,9 +502,7 @@ def test_the_rollout_of_the_sites_own_policy_is_paused_too(
     sites.wait_until(lambda: daemon.version == "2.0")
 
 
-def test_a_repeated_import_says_that_it_pauses_nothing(
-    sites: Sites, island: Controller, site_node: Daemon
-) -> None:
+def test_a_repeated_import_says_that_it_pauses_nothing(sites: Sites, island: Controller, site_node: Daemon) -> None:
     bundle = sites.fleet.root.export_bundle(island)
     island.ctl("bundle import", *bundle)
 

@@ -76,9 +76,7 @@ def test_one_bundle_installs_the_stable_revision(sites: Sites, island: Controlle
     assert re.search(r"LAST KNOWN STATE.*\nisland +1-\w+ +COMPLETED +\w+ +1/1", status), status
 
 
-def test_a_site_does_not_take_the_budget_of_connected_nodes(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_site_does_not_take_the_budget_of_connected_nodes(sites: Sites, island: Controller) -> None:
     root, strategy = sites.fleet.root, STRATEGY | {"maxUnavailable": 2}
     connected, *_ = sites.add_node("n1"), sites.add_node("i1", island), sites.add_node("i2", island)
     sites.push("2.0", strategy)
@@ -92,18 +90,13 @@ def test_a_site_does_not_take_the_budget_of_connected_nodes(
     assert connected.version == "2.1"
 
 
-def test_a_site_soaks_one_node_skips_empty_waves_and_keeps_its_own_budget(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_site_soaks_one_node_skips_empty_waves_and_keeps_its_own_budget(sites: Sites, island: Controller) -> None:
     sites.add_node("n1", ring="lab")
     sites.add_node("n2", ring="pilot")
     sites.add_node("n3", ring="pilot")
     remote = [sites.add_node(f"i{number}", island) for number in range(3)]
     remote.append(pilot := sites.add_node("i3", island, ring="pilot"))
-    waves = [
-        {"nodeFilter": "labels.ring = lab"},
-        {"nodeFilter": "labels.ring = pilot", "minSucceeded": 2},
-    ]
+    waves = [{"nodeFilter": "labels.ring = lab"}, {"nodeFilter": "labels.ring = pilot", "minSucceeded": 2}]
     release(sites, "2.0", STRATEGY | {"maxUnavailable": 2, "waves": waves})
 
     carry(sites, sites.fleet.root, island, ROLLOUT_S)
@@ -130,9 +123,7 @@ def test_a_revision_is_withheld_while_an_offline_connected_node_has_not_tested_i
 
     sites.push("3.0", STRATEGY)
     sites.wait(10)
-    assert re.search(
-        r"revision 2-\w+ is withheld, because it is not stable", get_site(sites).delivery
-    )
+    assert re.search(r"revision 2-\w+ is withheld, because it is not stable", get_site(sites).delivery)
     carry(sites, root, island, ROLLOUT_S)
     assert remote.versions == ["2.0"]
 
@@ -186,9 +177,7 @@ def test_a_policy_for_sites_only_needs_no_return_bundle_and_is_promoted_by_one(
     assert sites.get_state() == "COMPLETED"
 
 
-def test_a_failure_on_a_stable_revision_stops_only_the_site_and_is_reported(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_failure_on_a_stable_revision_stops_only_the_site_and_is_reported(sites: Sites, island: Controller) -> None:
     root = sites.fleet.root
     sites.add_node("n1")
     remote = [sites.add_node(name, island) for name in ("i1", "i2")]
@@ -230,9 +219,7 @@ def test_a_pipeline_can_wait_for_a_rollout_on_both_sides(sites: Sites, island: C
     assert "may be stale because of an air gap" in share.err
 
 
-def test_a_site_that_waits_for_a_bundle_is_not_described_as_a_fault(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_site_that_waits_for_a_bundle_is_not_described_as_a_fault(sites: Sites, island: Controller) -> None:
     sites.add_node("n1")
     sites.add_node("i1", island)
     release(sites, "2.0")
@@ -344,9 +331,7 @@ def test_after_a_change_of_mode_running_steps_finish_and_use_the_new_budget(site
     assert min(second_s - first_s, third_s - second_s) >= 60
 
 
-def test_a_site_soaks_one_node_even_if_the_revision_skipped_its_waves(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_site_soaks_one_node_even_if_the_revision_skipped_its_waves(sites: Sites, island: Controller) -> None:
     sites.add_node("n1")
     remote = [sites.add_node(name, island) for name in ("i1", "i2")]
     release(sites, "2.0")
@@ -389,9 +374,7 @@ def test_a_site_starts_no_revision_from_a_partly_imported_bundle(
     for number in range(105):
         configuration = {"noise": base64.b64encode(noise.randbytes(45_000)).decode()}
         spec = {"tags": ["none"], "components": {"app": {"configuration": configuration}}}
-        root.api.CreatePolicy(
-            policy_pb2.CreatePolicyRequest(domain="global", policy_id=f"p{number}", spec=spec)
-        )
+        root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id=f"p{number}", spec=spec))
     release(sites, "2.1")
     first_volume, *other_volumes = root.export_bundle(island, "--volume-size", "4MiB")
 
@@ -420,9 +403,7 @@ def test_the_nodes_of_a_new_site_leave_the_counts_of_a_finished_rollout(sites: S
     assert rollout["waves"] == [{"unchanged": 1}]
 
 
-def test_a_plan_names_a_site_that_cannot_run_a_rollout_on_its_own(
-    sites: Sites, island: Controller
-) -> None:
+def test_a_plan_names_a_site_that_cannot_run_a_rollout_on_its_own(sites: Sites, island: Controller) -> None:
     sites.ctl("federation transfer-authority island --reason audit --force --to global-control")
 
     plan = sites.ctl("create policy global/sip --version sip=2.0 --wave 10% --dry-run").out

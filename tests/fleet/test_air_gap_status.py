@@ -80,9 +80,7 @@ def test_every_level_says_what_it_knows(fleet: Fleet) -> None:
         "Air-gapped. Last data written 2d ago: 1 of 1 node healthy. "
         "Waiting changes are unknown here; ask the leader of region-control."
     )
-    assert (
-        headline(island) == "Air-gapped. Last bundle from region written 2d ago. 1 change waiting."
-    )
+    assert headline(island) == "Air-gapped. Last bundle from region written 2d ago. 1 change waiting."
     assert re.search(r"AIR_GAPPED .* 3 waiting, 1 exported", region.ctl("get peers").out)
     assert re.search(r"island .* unknown +air-gapped", root.ctl("get domains").out)
 
@@ -92,9 +90,7 @@ def test_every_level_says_what_it_knows(fleet: Fleet) -> None:
     assert headline(island).endswith("No changes waiting, 1 exported and not yet confirmed.")
 
 
-def test_last_known_values_are_labelled_and_not_counted_as_live(
-    fleet: Fleet, island: Controller
-) -> None:
+def test_last_known_values_are_labelled_and_not_counted_as_live(fleet: Fleet, island: Controller) -> None:
     root = fleet.root
     fleet.add_node("pump-2", island).stop()
     fleet.advance(seconds=30)
@@ -109,9 +105,7 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(
     assert "scheduled" not in warning
 
     page = page_text(fleet, "/domains/island")
-    assert (
-        "Air-gapped. Last bundle written 1m ago: 1 of 2 nodes healthy. No changes waiting." in page
-    )
+    assert "Air-gapped. Last bundle written 1m ago: 1 of 2 nodes healthy. No changes waiting." in page
     assert "healthy at last sync 1" in page
     for path in ("", "domains/island", "?selected=domains/island", "nodes/pump-1"):
         assert 'class="alert"' not in console_page(fleet, f"/{path}").text
@@ -228,16 +222,13 @@ def test_every_kind_of_change_is_counted_at_once(sites: Sites, island: Controlle
     island.send_bundle(root)
     assert headline(root).endswith("No changes waiting.")
     for count, command in enumerate(
-        ("label artifact global/sip-2-0 tier=a", "label node pump-1 room=a", "command ping pump-1"),
-        1,
+        ("label artifact global/sip-2-0 tier=a", "label node pump-1 room=a", "command ping pump-1"), 1
     ):
         root.ctl(command)
         assert re.search(rf" {count} changes? waiting\.$", headline(root))
 
 
-def test_the_status_survives_a_failover(
-    fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_status_survives_a_failover(fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     share_logs_between_replicas(monkeypatch)
     root = fleet.root
     root.ctl("command ping pump-1")
@@ -289,9 +280,7 @@ def test_a_link_that_became_manual_is_calm(fleet: Fleet, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("strategy", [None, {"soakTime": "10s"}], ids=["unstaged", "staged"])
-def test_a_release_that_was_not_carried_is_not_drift(
-    sites: Sites, strategy: Strategy | None
-) -> None:
+def test_a_release_that_was_not_carried_is_not_drift(sites: Sites, strategy: Strategy | None) -> None:
     root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
     root.send_bundle(island)
     sites.add_node("n1")

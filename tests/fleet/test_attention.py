@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import (
-    attention_pb2,
-)
+from souverix.v1 import attention_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 
 
@@ -23,9 +21,7 @@ def test_drift_item_is_acknowledged_upstream_and_clears_when_fixed(fleet: Fleet)
 
     acknowledged = attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
     marked = root.api.MarkAttentionItem(
-        attention_pb2.MarkAttentionItemRequest(
-            name=upstream.name, state=acknowledged, reason="upgrade tonight"
-        )
+        attention_pb2.MarkAttentionItemRequest(name=upstream.name, state=acknowledged, reason="upgrade tonight")
     )
     assert marked.receipt.controller == zone.id
     assert marked.item.mark_principal == "user:alice"
@@ -67,10 +63,7 @@ def test_snoozing_a_partition_does_not_hide_the_next_one(fleet: Fleet) -> None:
 
     fleet.partition(zone)
     fleet.advance(seconds=15)
-    [child], [parent] = (
-        root.attention("CONTROLLER_DISCONNECTED"),
-        zone.attention("CONTROLLER_DISCONNECTED"),
-    )
+    [child], [parent] = (root.attention("CONTROLLER_DISCONNECTED"), zone.attention("CONTROLLER_DISCONNECTED"))
     assert (child.domain, child.resource) == ("global", "controllers/zone-control")
     assert child.node_count == 1
     assert (parent.domain, parent.resource) == ("zone", "controllers/global-control")
@@ -99,8 +92,7 @@ def test_the_cli_lists_watches_and_marks_items(fleet: Fleet) -> None:
 
     mark = f"set attention {item['id']} --state"
     watched = root.watch(
-        "get attention -o json",
-        meanwhile=lambda: root.ctl(f"{mark} snoozed --duration 2h --reason tonight"),
+        "get attention -o json", meanwhile=lambda: root.ctl(f"{mark} snoozed --duration 2h --reason tonight")
     )
     changes = [json.loads(line) for line in watched.splitlines()]
     assert any(change.get("changed", {}).get("id") == item["id"] for change in changes)
@@ -112,9 +104,7 @@ def test_the_cli_lists_watches_and_marks_items(fleet: Fleet) -> None:
     root.ctl(f"{mark} open", code=ExitCode.CONFLICT)
     root.ctl(f"{mark} acknowledged --reason seen")
     for unknown in ("0" * 16, "nothing"):
-        root.ctl(
-            f"set attention {unknown} --state acknowledged --reason seen", code=ExitCode.NOT_FOUND
-        )
+        root.ctl(f"set attention {unknown} --state acknowledged --reason seen", code=ExitCode.NOT_FOUND)
 
 
 def test_a_disconnected_controller_counts_only_its_current_nodes(fleet: Fleet) -> None:

@@ -12,9 +12,7 @@ def test_a_changed_file_quarantines_the_node_until_it_is_verified_again(fleet: F
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge-1", zone, settings={"measured_files": [str(measured)]})
 
-    root.ctl(
-        "set attestation-policy global --pin agent.program --pin files --on-failure quarantine"
-    )
+    root.ctl("set attestation-policy global --pin agent.program --pin files --on-failure quarantine")
     fleet.advance(seconds=10)
     trust = root.ctl("get node edge-1 -o json").json["node"]["trust"]
     assert trust["runtimeAttestation"]["integrityState"] == "INTEGRITY_STATE_VERIFIED"

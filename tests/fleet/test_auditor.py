@@ -16,9 +16,7 @@ from tools.lab.stubs import Stub
 
 def read_history(api: Stub) -> set[tuple[str, str]]:
     """Checks that the watch sends every listed entry in stream order. Returns the domains and incarnations."""
-    entries = read_snapshot(
-        api.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest(from_oldest=True))
-    )
+    entries = read_snapshot(api.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest(from_oldest=True)))
     listed = api.ListAuditEntries(audit_pb2.ListAuditEntriesRequest(page_size=1000)).entries
     assert sorted(entries, key=str) == sorted(listed, key=str)
     streams = defaultdict(list)
@@ -36,11 +34,7 @@ def test_zone_auditor_sees_only_that_zone(fleet: Fleet) -> None:
     api = Stub(fleet.root.channel(user))
 
     assert read_history(api) == {("zone", "1")}
-    verdicts = [
-        step.stream
-        for step in api.VerifyAudit(audit_pb2.VerifyAuditRequest())
-        if step.HasField("stream")
-    ]
+    verdicts = [step.stream for step in api.VerifyAudit(audit_pb2.VerifyAuditRequest()) if step.HasField("stream")]
     assert {verdict.stream.domain for verdict in verdicts} == {"zone"}
     assert "other" not in fleet.root.ctl("get policies", user=user).out
     for domain in (ROOT, "other"):
@@ -49,9 +43,7 @@ def test_zone_auditor_sees_only_that_zone(fleet: Fleet) -> None:
         assert denial.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-def test_history_is_complete_after_a_move_a_retirement_a_restart_and_a_restore(
-    fleet: Fleet,
-) -> None:
+def test_history_is_complete_after_a_move_a_retirement_a_restart_and_a_restore(fleet: Fleet) -> None:
     root = fleet.root
     fleet.add_controller("region", level="regional")
     fleet.add_controller("zone").ctl("create policy zone/sip --config app:port=1 --yes")

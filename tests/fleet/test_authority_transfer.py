@@ -9,38 +9,21 @@ from google.rpc import error_details_pb2
 from grpc import StatusCode
 from grpc_status import rpc_status
 
-from souverix.v1 import (
-    domain_pb2,
-)
-from souverix.v1.authority_pb2 import (
-    AUTHORITY_CLAIM_STATUS_ACTIVE as ACTIVE,
-)
-from souverix.v1.authority_pb2 import (
-    AUTHORITY_CLAIM_STATUS_FORMER as FORMER,
-)
+from souverix.v1 import domain_pb2
+from souverix.v1.authority_pb2 import AUTHORITY_CLAIM_STATUS_ACTIVE as ACTIVE
+from souverix.v1.authority_pb2 import AUTHORITY_CLAIM_STATUS_FORMER as FORMER
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import (
-    audit_entries,
-    create_policy,
-    open_conflicts,
-    policies,
-    rejected,
-    update_policy,
-)
+from tests.fleet.replication import audit_entries, create_policy, open_conflicts, policies, rejected, update_policy
 
 
 def transfer(at: Controller, *, to: Controller, force: bool = False) -> None:
-    request = domain_pb2.TransferAuthorityRequest(
-        domain="zone", to_controller=to.id, force=force, reason="repairs"
-    )
+    request = domain_pb2.TransferAuthorityRequest(domain="zone", to_controller=to.id, force=force, reason="repairs")
     at.api.TransferAuthority(request)
 
 
 def authority(at: Controller, as_of: datetime | None = None) -> Any:
     request = domain_pb2.GetDomainRequest(
-        name="domains/zone",
-        as_of_time=as_of,
-        view=None if as_of else domain_pb2.DOMAIN_VIEW_SUMMARY,
+        name="domains/zone", as_of_time=as_of, view=None if as_of else domain_pb2.DOMAIN_VIEW_SUMMARY
     )
     return at.api.GetDomain(request).domain.authority
 
@@ -90,9 +73,7 @@ def test_only_the_parent_transfers_authority(fleet: Fleet) -> None:
     assert authority(fleet.root) == authority(zone)
 
 
-def test_late_writes_by_a_former_master_of_record_are_retained_but_lose_conflicts(
-    fleet: Fleet,
-) -> None:
+def test_late_writes_by_a_former_master_of_record_are_retained_but_lose_conflicts(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     create_policy(zone, "zone/contended", durable_at="global")
@@ -113,24 +94,17 @@ def test_late_writes_by_a_former_master_of_record_are_retained_but_lose_conflict
     fleet.advance(seconds=10)
     for controller in (fleet.root, region, zone):
         assert master_and_terms(controller) == (region.id, [1, 1, 2])
-        assert policies(controller, "zone") == {
-            "contended": "new-master",
-            "uncontended": "old-master",
-        }
+        assert policies(controller, "zone") == {"contended": "new-master", "uncontended": "old-master"}
     assert claims(zone) == claims(region) == [(region.id, ACTIVE)]
     [conflict] = open_conflicts(region)
     assert [write.value["version"] for write in conflict.values] == ["new-master", "old-master"]
     late = audit_entries(fleet.root, "superseded.write", "zone")
-    assert {(entry.controller, entry.record.source) for entry in late} == {
-        (region.id, f"controller:{zone.id}")
-    }
+    assert {(entry.controller, entry.record.source) for entry in late} == {(region.id, f"controller:{zone.id}")}
     # One event updates a policy, and two create one.
     assert sum(entry.record.suppressed_count for entry in late) == 3
 
 
-def test_partitioned_zone_without_autonomy_refers_writers_to_the_master_of_record(
-    fleet: Fleet,
-) -> None:
+def test_partitioned_zone_without_autonomy_refers_writers_to_the_master_of_record(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.use_local_admin(zone)
     root.ctl("set authority zone --autonomy isolated")

@@ -26,10 +26,7 @@ def test_a_rollout_waits_for_a_battery_to_charge(fleet: Fleet) -> None:
     root.ctl("create policy global/v2 --config app:port=1 --soak-time 1s")
     fleet.advance(seconds=10)
     assert root.node_ids("config_hash.app:*") == ["charged", "mains"]
-    assert (
-        "the battery is at 0%, but a change requires 30%"
-        in root.ctl("rollout status global/v2").out
-    )
+    assert "the battery is at 0%, but a change requires 30%" in root.ctl("rollout status global/v2").out
 
     empty.hardware.battery_pct = 35
     empty.restart()

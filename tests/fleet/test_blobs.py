@@ -12,15 +12,9 @@ from grpc import StatusCode
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.linux_host import LinuxHost
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import (
-    artifact_pb2,
-    node_pb2,
-)
+from souverix.v1 import artifact_pb2, node_pb2
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import (
-    backlog,
-    rejected,
-)
+from tests.fleet.replication import backlog, rejected
 
 
 def package_list(at: Controller) -> Any:
@@ -33,9 +27,7 @@ def download(at: Controller, digest: str, offset: int = 0) -> bytes:
     return b"".join(chunk.data for chunk in chunks)
 
 
-def test_every_level_serves_the_package_list_and_sbom_of_a_node(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_every_level_serves_the_package_list_and_sbom_of_a_node(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     real_packages = LinuxHost().packages()
     monkeypatch.setattr(SyntheticHost, "packages", lambda _: real_packages)
     region = fleet.add_controller("region", level="regional")
@@ -44,9 +36,7 @@ def test_every_level_serves_the_package_list_and_sbom_of_a_node(
     fleet.advance(seconds=10)
 
     blob = package_list(fleet.root)
-    query = artifact_pb2.FindAffectedNodesRequest(
-        purl="pkg:pypi/grpcio", domain="zone", version_range=">=0"
-    )
+    query = artifact_pb2.FindAffectedNodesRequest(purl="pkg:pypi/grpcio", domain="zone", version_range=">=0")
     for controller in (zone, region, fleet.root):
         content = download(controller, blob.digest)
         assert (sha256_digest(content), len(content)) == (blob.digest, blob.size_bytes)
@@ -55,15 +45,10 @@ def test_every_level_serves_the_package_list_and_sbom_of_a_node(
 
         affected = controller.api.FindAffectedNodes(query)
         [node] = affected.nodes
-        assert (node.node, node.purls) == (
-            "edge-1",
-            [f"pkg:pypi/grpcio@{metadata.version('grpcio')}"],
-        )
+        assert (node.node, node.purls) == ("edge-1", [f"pkg:pypi/grpcio@{metadata.version('grpcio')}"])
         assert node.HasField("sbom_time")
         assert affected.version_scheme == "pypi"
-        assert controller.api.GetSbomLineage(
-            artifact_pb2.GetSbomLineageRequest(node="edge-1")
-        ).versions
+        assert controller.api.GetSbomLineage(artifact_pb2.GetSbomLineageRequest(node="edge-1")).versions
     assert backlog(zone) == 0
 
 

@@ -45,9 +45,7 @@ def generate_key(path: Path) -> str:
 
 
 @both_directions
-def test_a_new_bundle_replaces_those_of_former_keys(
-    fleet: Fleet, island: Controller, upstream: bool
-) -> None:
+def test_a_new_bundle_replaces_those_of_former_keys(fleet: Fleet, island: Controller, upstream: bool) -> None:
     exporter, importer = (island, fleet.root) if upstream else (fleet.root, island)
     delayed = []
     for _ in range(3):
@@ -113,9 +111,7 @@ def test_the_root_key_can_be_rotated_between_signing_keys(fleet: Fleet, island: 
     assert_syncs(fleet.root, island)
 
 
-def test_a_revocation_covers_a_grant_that_is_still_on_its_way(
-    fleet: Fleet, island: Controller
-) -> None:
+def test_a_revocation_covers_a_grant_that_is_still_on_its_way(fleet: Fleet, island: Controller) -> None:
     island.grant_key(island.ctl("federation change-key").out.strip())
     with_grant = fleet.root.export_bundle(island)
     assert_syncs(island, fleet.root)
@@ -124,10 +120,7 @@ def test_a_revocation_covers_a_grant_that_is_still_on_its_way(
     island.ctl("bundle import", *with_grant)
 
     assert "is revoked" in island.send_bundle(fleet.root, code=None).err
-    assert (
-        "is revoked"
-        in island.grant_key(island.ctl("federation change-key").out.strip(), code=None).err
-    )
+    assert "is revoked" in island.grant_key(island.ctl("federation change-key").out.strip(), code=None).err
 
 
 def test_revoked_parent_proves_that_it_was_granted_a_new_key(fleet: Fleet) -> None:
@@ -145,9 +138,7 @@ def test_revoked_parent_proves_that_it_was_granted_a_new_key(fleet: Fleet) -> No
     assert "is revoked" in island.ctl("bundle import", *old_bundle, code=None).err
 
 
-def test_a_zone_that_is_restored_with_its_old_key_loses_no_write(
-    fleet: Fleet, island: Controller
-) -> None:
+def test_a_zone_that_is_restored_with_its_old_key_loses_no_write(fleet: Fleet, island: Controller) -> None:
     island.ctl("federation change-key")
     backup = island.back_up()
     change_key(island)

@@ -13,13 +13,7 @@ from controller.pki.credentials import load_signer
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import (
-    audit_entries,
-    create_policy,
-    only_peer,
-    policies,
-    stream_heads,
-)
+from tests.fleet.replication import audit_entries, create_policy, only_peer, policies, stream_heads
 from tests.small_disk import MIB
 
 
@@ -146,26 +140,19 @@ def test_invalid_bundles_are_rejected_and_audited(fleet: Fleet, island: Controll
     assert stream_heads(island, "global") == before
 
 
-def test_only_the_recipient_can_import_an_encrypted_bundle(
-    fleet: Fleet, island: Controller, tmp_path: Path
-) -> None:
+def test_only_the_recipient_can_import_an_encrypted_bundle(fleet: Fleet, island: Controller, tmp_path: Path) -> None:
     own_key = fleet.ctl("bundle", "new-key", tmp_path / "own.pem").out.strip()
     other_key = fleet.ctl("bundle", "new-key", tmp_path / "other.pem").out.strip()
     island.configure({"trust.bundle_key": str(tmp_path / "own.pem")})
     island.restart()
     create_policy(fleet.root, "global/sip")
 
-    assert (
-        "BUNDLE_NOT_DECRYPTABLE"
-        in fleet.root.send_bundle(island, "--encrypt-to", other_key, code=2).err
-    )
+    assert "BUNDLE_NOT_DECRYPTABLE" in fleet.root.send_bundle(island, "--encrypt-to", other_key, code=2).err
     fleet.root.send_bundle(island, "--encrypt-to", own_key)
     assert policies(island, "global") == {"sip": "v1"}
 
 
-def test_a_bundle_is_verified_offline_with_the_exporter_key(
-    fleet: Fleet, island: Controller
-) -> None:
+def test_a_bundle_is_verified_offline_with_the_exporter_key(fleet: Fleet, island: Controller) -> None:
     [bundle] = fleet.root.export_bundle(island)
     key = load_signer(load_config(fleet.root.settings_file)).public_key.hex()
     fleet.root.stop()
@@ -175,9 +162,7 @@ def test_a_bundle_is_verified_offline_with_the_exporter_key(
     assert "BUNDLE_KEY_UNKNOWN" in fleet.ctl(*verify, "0" * 64, code=8).err
 
 
-def test_an_audit_export_is_verified_offline(
-    fleet: Fleet, island: Controller, tmp_path: Path
-) -> None:
+def test_an_audit_export_is_verified_offline(fleet: Fleet, island: Controller, tmp_path: Path) -> None:
     root, export = fleet.root, tmp_path / "audit.svxb"
     create_policy(island, "island/sip")
     island.send_bundle(root)
@@ -185,18 +170,9 @@ def test_an_audit_export_is_verified_offline(
     assert "already exists" in root.ctl("audit export --out", export, code=2).err
     root.stop()
 
-    verify = (
-        "audit",
-        "verify",
-        "--root-key",
-        load_config(root.settings_file).trust.root_public_key,
-    )
+    verify = ("audit", "verify", "--root-key", load_config(root.settings_file).trust.root_public_key)
     streams = fleet.ctl(*verify, "--file", export, "-o", "json").json["streams"]
-    proved = {
-        stream["domain"]
-        for stream in streams
-        if stream["lane"] == "audit" and stream["provedSequence"] > 0
-    }
+    proved = {stream["domain"] for stream in streams if stream["lane"] == "audit" and stream["provedSequence"] > 0}
     assert proved == {"global", "island"}
     assert {stream["status"] for stream in streams} == {"VERIFIED"}
     assert f"exported by {root.id}" in fleet.ctl(*verify, "--file", export).out
@@ -208,9 +184,7 @@ def test_an_audit_export_is_verified_offline(
     assert "BUNDLE_WRONG_AUDIENCE" in island.ctl("bundle import", export, code=4).err
 
 
-def test_payload_is_exported_in_volumes_until_acknowledged(
-    fleet: Fleet, island: Controller, tmp_path: Path
-) -> None:
+def test_payload_is_exported_in_volumes_until_acknowledged(fleet: Fleet, island: Controller, tmp_path: Path) -> None:
     root, payload = fleet.root, tmp_path / "gateway.bin"
     payload.write_bytes(random.Random(1).randbytes(5 * MIB))
     digest = sha256_digest(payload.read_bytes())

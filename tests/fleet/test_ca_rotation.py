@@ -6,15 +6,10 @@ from pathlib import Path
 
 from souverix.trust.files import TrustFiles, read_roots
 from tests.fleet.fleet import TRUST_DOMAIN, Fleet
-from tests.fleet.replication import (
-    continuous_writes,
-    policies,
-)
+from tests.fleet.replication import continuous_writes, policies
 
 
-def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(fleet: Fleet, tmp_path: Path) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     relay = fleet.add_relay("relay-1", zone)
     # Without an enrollment address, this node could not recover if it were left behind.
@@ -24,16 +19,7 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
     old_cas = set(TrustFiles.in_directory(offline.data_dir / "tls").read().ca_chain)
     passphrase, new_root = fleet.offline_dir / "passphrase", tmp_path / "new-root"
     root_ca = ("--ca-dir", fleet.offline_dir, "--passphrase-file", passphrase)
-    fleet.ctl(
-        "pki",
-        "init",
-        "--trust-domain",
-        TRUST_DOMAIN,
-        "--passphrase-file",
-        passphrase,
-        "--out",
-        new_root,
-    )
+    fleet.ctl("pki", "init", "--trust-domain", TRUST_DOMAIN, "--passphrase-file", passphrase, "--out", new_root)
 
     def rotation(*arguments: object, code: int = 0) -> None:
         root.ctl("pki rotation", *arguments, code=code)
@@ -49,15 +35,7 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
         rotation("switch", "global")
         rotation("finish", "global")
 
-        rotation(
-            "start",
-            "global",
-            *root_ca,
-            "--new-root",
-            new_root,
-            "--new-root-passphrase-file",
-            passphrase,
-        )
+        rotation("start", "global", *root_ca, "--new-root", new_root, "--new-root-passphrase-file", passphrase)
         rotation("switch", "global", "--skip-offline")
         rotation("finish", "global", "--skip-offline")
     offline.start()

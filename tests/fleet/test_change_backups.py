@@ -29,9 +29,7 @@ def directory(fleet: Fleet, drill: mock.AsyncMock, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(schedule, "CHANGE_DELAY_S", DELAY_S)
     monkeypatch.setattr(schedule, "RETRY_S", RETRY_S)
     path = fleet.directory / "backups"
-    fleet.root.configure(
-        {"backup.directory": str(path), "backup.keep": 1, "backup.interval_h": INTERVAL_S / 3600}
-    )
+    fleet.root.configure({"backup.directory": str(path), "backup.keep": 1, "backup.interval_h": INTERVAL_S / 3600})
     restart(fleet)
     return path
 
@@ -51,9 +49,7 @@ def change_backups(directory: Path) -> set[Path]:
 
 
 @pytest.mark.parametrize("with_restart", [False, True])
-def test_each_membership_change_is_backed_up_once(
-    fleet: Fleet, directory: Path, *, with_restart: bool
-) -> None:
+def test_each_membership_change_is_backed_up_once(fleet: Fleet, directory: Path, *, with_restart: bool) -> None:
     root = fleet.root
     for change, expected_backups in (
         (lambda: fleet.add_controller("zone").stop(), 1),
@@ -72,9 +68,7 @@ def test_each_membership_change_is_backed_up_once(
         assert len(change_backups(directory) - before) == expected_backups
 
 
-def test_constant_changes_neither_postpone_backups_nor_disturb_the_schedule(
-    fleet: Fleet, directory: Path
-) -> None:
+def test_constant_changes_neither_postpone_backups_nor_disturb_the_schedule(fleet: Fleet, directory: Path) -> None:
     [scheduled] = directory.iterdir()
     seen: set[Path] = set()
     for number in range(12):

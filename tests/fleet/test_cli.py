@@ -25,16 +25,12 @@ def test_a_node_is_created_changed_moved_and_deleted_from_the_root(fleet: Fleet)
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     east, west = fleet.add_controller("east", region), fleet.add_controller("west", region)
 
-    created = root.ctl(
-        "create node gw-1 --domain east --kind gateway --tag lab --wait-durable global"
-    )
+    created = root.ctl("create node gw-1 --domain east --kind gateway --tag lab --wait-durable global")
     assert "node gw-1 created in east" in created.out
     assert "by east-control" in created.out
     assert first_column(root.ctl("get nodes --domain east --filter tags:lab").out) == ["ID", "gw-1"]
 
-    assert (
-        "gw-1" in root.ctl("set desired-state gw-1 --version app=2.1.0 --config app:log=debug").out
-    )
+    assert "gw-1" in root.ctl("set desired-state gw-1 --version app=2.1.0 --config app:log=debug").out
     root.ctl("set node gw-1 --display-name 'Gateway One'")
     fleet.advance(seconds=1)
     described = root.ctl("describe node gw-1 -o wide").out
@@ -68,9 +64,7 @@ def test_a_policy_round_trips_through_a_file_with_its_etag(fleet: Fleet) -> None
     ctl, file = fleet.root.ctl, fleet.directory / "base.yaml"
     ctl("create policy global/base --version app=2.1.0 --config app:stir=on")
     printed = ctl("get policy global/base -o yaml").out
-    assert (
-        yaml.safe_load(printed)["policy"]["spec"]["components"]["app"]["targetVersion"] == "2.1.0"
-    )
+    assert yaml.safe_load(printed)["policy"]["spec"]["components"]["app"]["targetVersion"] == "2.1.0"
 
     file.write_text(printed.replace("2.1.0", "2.1.1"))
     ctl("set policy global/base -f", file)
@@ -94,9 +88,7 @@ def test_command_results_observations_and_blobs_are_shown_at_the_root(fleet: Fle
     assert "SUCCEEDED" in pinged
     assert "payload=hello" in pinged
     ctl("command refresh-inventory --domain region --subtree --wait")
-    applied = ctl(
-        "command apply-config edge-1 --config app:log=debug --at-most-once --wait -o json"
-    )
+    applied = ctl("command apply-config edge-1 --config app:log=debug --at-most-once --wait -o json")
     [delivery] = applied.json["deliveries"]
     assert delivery["state"] == "DELIVERY_STATE_SUCCEEDED"
     assert delivery["output"]["components"]["app"]["config_hash"].startswith("sha256:")
@@ -142,9 +134,7 @@ def test_watches_print_existing_resources_and_then_changes(fleet: Fleet) -> None
     nodes = root.watch("get nodes -o json", meanwhile=lambda: root.ctl("create node added"))
     assert json.loads(nodes.splitlines()[0])["changed"]["id"] == "existing"
     assert "nodes/added" in nodes
-    policies = root.watch(
-        "get policies -o json", meanwhile=lambda: root.ctl("create policy global/added")
-    )
+    policies = root.watch("get policies -o json", meanwhile=lambda: root.ctl("create policy global/added"))
     assert "policies/added" in policies
     assert "audited" in root.watch("get audit", meanwhile=lambda: root.ctl("create node audited"))
 
@@ -180,12 +170,7 @@ def test_federation_status_shows_the_tree_peers_and_streams(fleet: Fleet) -> Non
     status = root.ctl("federation status").out
     assert "global-control" in status
     assert "└── zone" in status
-    assert set(root.ctl("federation status -o json").json) == {
-        "status",
-        "availability",
-        "topology",
-        "peers",
-    }
+    assert set(root.ctl("federation status -o json").json) == {"status", "availability", "topology", "peers"}
     assert "term 1.1" in root.ctl("federation topology").out
     assert "global-control" in zone.ctl("get peers").out
     assert "telemetry" in zone.ctl("get streams").out
@@ -269,9 +254,7 @@ def test_authority_is_transferred_and_shown(fleet: Fleet) -> None:
 
 
 def test_yaml_output_keeps_integers_and_can_be_read_back(fleet: Fleet, tmp_path: Path) -> None:
-    fleet.root.ctl(
-        "create policy global/radio --config app:channel=36 --config app:limits=[0.5,1e30]"
-    )
+    fleet.root.ctl("create policy global/radio --config app:channel=36 --config app:limits=[0.5,1e30]")
     file = tmp_path / "policy.yaml"
     file.write_text(fleet.root.ctl("get policy global/radio -o yaml").out)
 
@@ -359,9 +342,7 @@ def test_an_unsigned_artifact_states_whether_it_can_be_deployed(fleet: Fleet) ->
     assert "global allows unverified versions" in shown
 
     ctl("set supply-policy global --gate enforce")
-    assert (
-        "global rejects unverified versions" in ctl(f"create artifact global/app-2 {options} 2").out
-    )
+    assert "global rejects unverified versions" in ctl(f"create artifact global/app-2 {options} 2").out
 
 
 @pytest.mark.parametrize(
@@ -391,9 +372,7 @@ def test_a_read_modify_write_is_retried_with_its_request_id(
     assert "already used for a different request" in reused.err
 
 
-def test_a_request_id_is_not_reused_for_another_resource_or_file_content(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_a_request_id_is_not_reused_for_another_resource_or_file_content(fleet: Fleet, tmp_path: Path) -> None:
     root, file = fleet.root, tmp_path / "app.yaml"
     root.ctl("create node n1 --domain global")
     root.ctl("create node n2 --domain global")

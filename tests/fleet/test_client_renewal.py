@@ -37,9 +37,7 @@ def issue_certificate(fleet: Fleet, lifetime_s: int = LIFETIME_S) -> None:
     now, key = datetime.now(UTC), new_tls_key()
     ca = KeyStore(fleet.root.data_dir).load_ca(now)
     assert ca is not None
-    leaf = ca.issue(
-        key.public_key(), Kind.USER, "robot", now, lifetime=timedelta(seconds=lifetime_s)
-    )
+    leaf = ca.issue(key.public_key(), Kind.USER, "robot", now, lifetime=timedelta(seconds=lifetime_s))
     write_identity(fleet.credentials_of("robot"), to_pem(key), (leaf, *ca.intermediates))
 
 
@@ -128,14 +126,10 @@ def test_failed_renewal_is_logged_and_ends_the_watch_at_expiry(
 
     with pytest.raises(ApiError, match="the certificate of user:robot expired"):
         watch.result()
-    assert "WARNING" in {
-        record.levelname for record in caplog.records if "renewal failed" in record.message
-    }
+    assert "WARNING" in {record.levelname for record in caplog.records if "renewal failed" in record.message}
 
 
-def test_client_requests_no_certificate_until_it_can_store_one(
-    fleet: Fleet, context: Context
-) -> None:
+def test_client_requests_no_certificate_until_it_can_store_one(fleet: Fleet, context: Context) -> None:
     """A file that is bind-mounted into a container cannot be replaced, even in a writable directory."""
     replace_file = os.replace
 

@@ -31,9 +31,7 @@ def record_read_commands(patch: pytest.MonkeyPatch) -> set[str]:
     return command_ids
 
 
-def test_a_new_leader_reads_only_unfinished_commands(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_leader_reads_only_unfinished_commands(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, node = fleet.root, fleet.add_node("edge")
     root.ctl("command ping edge --wait")
     fleet.advance(seconds=3)
@@ -83,9 +81,7 @@ def test_a_page_reads_only_nearby_commands(fleet: Fleet, monkeypatch: pytest.Mon
     assert not request.page_token
 
 
-def test_a_filtered_list_reads_only_its_answer(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_filtered_list_reads_only_its_answer(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("n1")
     fleet.add_node("n2", zone).stop()
@@ -97,12 +93,7 @@ def test_a_filtered_list_reads_only_its_answer(
     fleet.advance(seconds=30)
     read = record_read_commands(monkeypatch)
 
-    for filters in (
-        "--node n2",
-        "--open",
-        "--open --domain global --no-subtree",
-        "--open --node n1",
-    ):
+    for filters in ("--node n2", "--open", "--open --domain global --no-subtree", "--open --node n1"):
         assert root.ctl(f"get commands {filters} -o name").out.split() == [f"commands/{shared}"]
         assert read == {shared}
     failed = ListCommandsRequest(domain="global", states=["DELIVERY_STATE_FAILED"])
@@ -120,9 +111,7 @@ def test_a_filtered_list_reads_only_its_answer(
     assert rejection.value.code() is StatusCode.UNAVAILABLE
 
 
-def test_the_attention_queue_reads_only_recent_failures(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_attention_queue_reads_only_recent_failures(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet.add_node("edge").stop()
     for _ in range(2):
         fleet.clock.block(seconds=26 * 3600)
@@ -138,9 +127,7 @@ def test_the_attention_queue_reads_only_recent_failures(
     assert read == {latest}
 
 
-def test_an_air_gap_reads_only_unconfirmed_commands(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_air_gap_reads_only_unconfirmed_commands(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, site = fleet.root, fleet.add_air_gapped_controller("island", fleet.root)
     root.send_bundle(site)
     fleet.add_node("pump", site).stop()

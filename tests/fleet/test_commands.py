@@ -49,9 +49,7 @@ def test_an_air_gapped_zone_commands_its_own_nodes(fleet: Fleet) -> None:
     assert "edge-1" not in fleet.root.ctl("get", "nodes").out
 
 
-def test_a_document_that_no_agent_accepts_is_rejected_when_the_command_is_issued(
-    fleet: Fleet,
-) -> None:
+def test_a_document_that_no_agent_accepts_is_rejected_when_the_command_is_issued(fleet: Fleet) -> None:
     fleet.add_node("edge-1")
     deep_key = ".".join("a" * 17)
 

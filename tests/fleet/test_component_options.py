@@ -56,9 +56,7 @@ def test_options_change_only_the_specified_fields(fleet: Fleet) -> None:
 
 def test_component_name_is_optional_when_unambiguous(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
-    assert (
-        "--version NAME=" in ctl("create policy global/base --version 2", code=ExitCode.USAGE).err
-    )
+    assert "--version NAME=" in ctl("create policy global/base --version 2", code=ExitCode.USAGE).err
     for name in ("sip", "db"):
         node = fleet.add_node(name, settings={"component_type": name, "software_version": "1"})
         ctl(f"set node {name} --tag {name}")
@@ -70,9 +68,7 @@ def test_component_name_is_optional_when_unambiguous(fleet: Fleet) -> None:
     ctl("set desired-state db --version 3")
     ctl("command apply-config db --config port=1 --wait")
 
-    assert components(fleet) == {
-        "sip": {"targetVersion": "2", "configuration": {"proxy": "sip:host"}}
-    }
+    assert components(fleet) == {"sip": {"targetVersion": "2", "configuration": {"proxy": "sip:host"}}}
     assert {"db=3", "db=1", "sip=2", "sip=1"} <= set(ctl("get nodes -o wide").out.split())
     assert config_of(node, "db") == {"port": 1}
     both = ctl("set policy global/base --version 3 --version db=4", code=ExitCode.USAGE)
@@ -86,6 +82,4 @@ def test_drift_shows_why_a_change_is_delayed(fleet: Fleet) -> None:
     ctl("create policy global/base --config app:port=1 --max-unavailable 1")
     ctl("rollout pause global/base")
 
-    assert ["PAUSED", "global/base"] in [
-        line.split()[:2] for line in ctl("get drift edge-1").out.splitlines()
-    ]
+    assert ["PAUSED", "global/base"] in [line.split()[:2] for line in ctl("get drift edge-1").out.splitlines()]

@@ -55,24 +55,18 @@ def diverge(fleet: Fleet, zone: Controller, command: str, at_root: str, at_zone:
 
 
 def comparison_of(at: Controller, conflict: str) -> Any:
-    return at.api.GetConflict(
-        conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict}")
-    ).comparison
+    return at.api.GetConflict(conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict}")).comparison
 
 
 def config_of(at: Controller, policy: str) -> Any:
-    return at.ctl("get policy -o json", policy).json["policy"]["spec"]["components"]["app"][
-        "configuration"
-    ]
+    return at.ctl("get policy -o json", policy).json["policy"]["spec"]["components"]["app"]["configuration"]
 
 
 def merge_error(at: Controller, conflict: str) -> str:
     return at.ctl("set conflict --keep-both", conflict, code=ExitCode.CONFLICT).err
 
 
-def test_keep_both_merges_all_writes_of_each_side_after_a_restart(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_keep_both_merges_all_writes_of_each_side_after_a_restart(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     with partitioned(fleet, zone):
         root.ctl("label node n1 owner=noc")
@@ -137,9 +131,7 @@ def test_a_resolved_conflict_shows_what_replaced_the_winner(
     assert len(set(re.findall(r", \d\d:\d\d:\d\d UTC", page))) == 2
 
 
-def test_pruning_a_node_does_not_close_a_conflict(
-    fleet: Fleet, zone: Controller, tmp_path: Path
-) -> None:
+def test_pruning_a_node_does_not_close_a_conflict(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     zone.ctl("label node n1 souverix/owner=git")
     diverge(fleet, zone, "", "delete node n1", "label node n1 a=1")
     file = tmp_path / "fleet.yaml"
@@ -183,15 +175,11 @@ def test_a_conflict_that_arrived_by_bundle_is_merged(fleet: Fleet) -> None:
     assert config_of(root, "island/sip") == {"port": 1, "a": 1, "b": 1}
 
 
-def test_merge_requires_update_permission_and_hides_secrets(
-    fleet: Fleet, zone: Controller, tmp_path: Path
-) -> None:
+def test_merge_requires_update_permission_and_hides_secrets(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     operator = fleet.add_user("olga", "operator", "zone")
     admin = fleet.add_user("adam", "domain-admin", "zone")
     (tmp_path / "pin").write_text("4711")
-    conflict = diverge(
-        fleet, zone, "set policy zone/sip", "--config app:a=1", f"--secret app:pin={tmp_path}/pin"
-    )
+    conflict = diverge(fleet, zone, "set policy zone/sip", "--config app:a=1", f"--secret app:pin={tmp_path}/pin")
     secret = config_of(zone, "zone/sip")["pin"]
 
     assert "(hidden)" in zone.ctl("describe conflict", conflict, user=operator).out
@@ -201,9 +189,7 @@ def test_merge_requires_update_permission_and_hides_secrets(
     assert config_of(zone, "zone/sip") == {"port": 5060, "a": 1, "pin": secret}
 
 
-def test_large_desired_states_created_on_both_sides_are_merged(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_large_desired_states_created_on_both_sides_are_merged(fleet: Fleet, zone: Controller) -> None:
     many = " ".join(f"--config app:k{number}=1" for number in range(150))
     conflict = diverge(fleet, zone, "set desired-state n1", many, "--config app:b=1")
 
@@ -215,12 +201,8 @@ def test_large_desired_states_created_on_both_sides_are_merged(
 
 
 def test_rejected_merge_reports_its_blocker(fleet: Fleet, zone: Controller) -> None:
-    overlap = diverge(
-        fleet, zone, "set policy zone/sip --config", "app:port=1 --config app:a=1", "port=2"
-    )
-    assert comparison_of(zone, overlap).overlapping_fields == [
-        "policy.components.app.configuration.port"
-    ]
+    overlap = diverge(fleet, zone, "set policy zone/sip --config", "app:port=1 --config app:a=1", "port=2")
+    assert comparison_of(zone, overlap).overlapping_fields == ["policy.components.app.configuration.port"]
     assert "overlap in policy.components.app.configuration.port" in merge_error(zone, overlap)
 
     at_root, at_zone = (" ".join(f"{side}{n}=x" for n in range(40)) for side in "ab")
@@ -231,22 +213,16 @@ def test_rejected_merge_reports_its_blocker(fleet: Fleet, zone: Controller) -> N
     assert "one side deleted the resource" in merge_error(zone, deletion)
 
 
-def test_removing_the_last_key_does_not_overlap_with_adding_another(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_removing_the_last_key_does_not_overlap_with_adding_another(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("set conflict --keep-both", diverge(fleet, zone, "label node n1", "site-", "a=1"))
     assert zone.node("n1").spec.labels == {"a": "1"}
 
-    conflict = diverge(
-        fleet, zone, "set policy zone/sip", "--unset-config app:port", "--config app:a=1"
-    )
+    conflict = diverge(fleet, zone, "set policy zone/sip", "--unset-config app:port", "--config app:a=1")
     zone.ctl("set conflict --keep-both", conflict)
     assert config_of(zone, "zone/sip") == {"a": 1}
 
 
-def test_removing_a_configuration_overlaps_with_adding_a_key(
-    fleet: Fleet, zone: Controller, tmp_path: Path
-) -> None:
+def test_removing_a_configuration_overlaps_with_adding_a_key(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     """A merge would replace the nodes' whole configuration with the new key, which neither side asked for."""
     zone.ctl("set policy zone/sip --config-mode replace --version app=1")
     file = tmp_path / "policy.yaml"
@@ -254,9 +230,7 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(
         "policy: {name: zone/sip, spec: {configurationMode: CONFIGURATION_MODE_REPLACE,"
         " components: {app: {targetVersion: '1'}}}}"
     )
-    conflict = diverge(
-        fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config app:a=1"
-    )
+    conflict = diverge(fleet, zone, "", f"apply --yes -f {file}", "set policy zone/sip --config app:a=1")
 
     assert "overlap in policy.components.app.configuration" in merge_error(zone, conflict)
 
@@ -264,9 +238,7 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(
 def test_only_the_labels_of_role_bindings_can_be_merged(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("create role-binding zone/ops --role viewer --member user:bob")
     command = "set role-binding zone/ops"
-    labelled = diverge(
-        fleet, zone, "", "label role-binding zone/ops a=1", f"{command} --member user:carol"
-    )
+    labelled = diverge(fleet, zone, "", "label role-binding zone/ops a=1", f"{command} --member user:carol")
     zone.ctl("set conflict --keep-both", labelled)
 
     escalating = diverge(fleet, zone, command, "--role operator", "--member user:dave")
@@ -291,16 +263,12 @@ def test_a_compacted_common_version_is_reported(
     assert "not retained" in merge_error(zone, conflict)
 
 
-def test_write_reports_the_conflict_that_it_closes(
-    fleet: Fleet, zone: Controller, tmp_path: Path
-) -> None:
+def test_write_reports_the_conflict_that_it_closes(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     root, file = fleet.root, tmp_path / "node.yaml"
     conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
     root.ctl("create node n2 --domain zone")
     items = [{"node": {"name": f"nodes/{id_}", "spec": {"region": "x"}}} for id_ in ("n1", "n2")]
-    batch = root.api.BatchUpdateNodes(
-        node_pb2.BatchUpdateNodesRequest(items=items, validate_only=True)
-    )
+    batch = root.api.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=items, validate_only=True))
     closed = [[each.name for each in item.receipt.closed_conflicts] for item in batch.results]
     assert closed == [[f"conflicts/{conflict}"], []]
     file.write_text("node: {name: nodes/n1, spec: {region: x}}")
@@ -315,9 +283,7 @@ def test_write_reports_the_conflict_that_it_closes(
     assert "node_spec.labels.owner" in root.ctl("describe conflict", conflict).out
 
 
-def test_the_console_keeps_both_and_warns_before_closing_a_conflict(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_the_console_keeps_both_and_warns_before_closing_a_conflict(fleet: Fleet, zone: Controller) -> None:
     conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
     page = console_page(fleet, "/domains/zone/conflicts").text
     assert page.count("since the common version") == 2

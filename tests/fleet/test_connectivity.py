@@ -8,10 +8,7 @@ from typing import Any
 import pytest
 
 from controller.nodelink.session.identification import Identification
-from souverix.v1 import (
-    connectivity_pb2,
-    node_pb2,
-)
+from souverix.v1 import connectivity_pb2, node_pb2
 from tests.fleet.fleet import Controller, Fleet
 
 

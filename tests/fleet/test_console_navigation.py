@@ -29,27 +29,18 @@ def linked_domains(page: httpx.Response, landmark: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("selected", "menu"),
-    [("", "global"), ("region", "region"), ("west", "east"), ("deleted", "global")],
+    ("selected", "menu"), [("", "global"), ("region", "region"), ("west", "east"), ("deleted", "global")]
 )
-def test_opening_a_node_keeps_a_selection_that_contains_it(
-    tree: Fleet, selected: str, menu: str
-) -> None:
+def test_opening_a_node_keeps_a_selection_that_contains_it(tree: Fleet, selected: str, menu: str) -> None:
     page = console_page(tree, "/nodes/east-1", selected_domain=selected)
 
-    assert set(re.findall(r'href="/domains/(\w+)[^"]*" aria-describedby="count', page.text)) == {
-        menu
-    }
+    assert set(re.findall(r'href="/domains/(\w+)[^"]*" aria-describedby="count', page.text)) == {menu}
     assert f"<option selected>{menu}<" in page.text
     assert linked_domains(page, "Breadcrumb") == ["global", "region", "east"]
 
 
-@pytest.mark.parametrize(
-    ("entry", "path"), [("/nodes", "/domains/west/nodes"), ("/find", "/domains/west")]
-)
-def test_domain_picker_preserves_the_current_menu_section(
-    tree: Fleet, entry: str, path: str
-) -> None:
+@pytest.mark.parametrize(("entry", "path"), [("/nodes", "/domains/west/nodes"), ("/find", "/domains/west")])
+def test_domain_picker_preserves_the_current_menu_section(tree: Fleet, entry: str, path: str) -> None:
     assert console_page(tree, f"/select-domain?select=west&entry={entry}").url.path == path
 
 
@@ -160,9 +151,7 @@ def test_the_root_shows_a_disconnected_zone_as_an_outage_with_unknown_drift(flee
     fleet.advance(seconds=400)
 
     assert drift_cells() == {"unknown"}
-    assert re.search(
-        r"/domains/zone/outages\?by=.*ongoing", console_page(fleet, "/domains/global/outages").text
-    )
+    assert re.search(r"/domains/zone/outages\?by=.*ongoing", console_page(fleet, "/domains/global/outages").text)
 
 
 def test_the_audit_log_shows_seconds(tree: Fleet) -> None:

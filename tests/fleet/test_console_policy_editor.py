@@ -26,9 +26,7 @@ def get_spec(fleet: Fleet) -> Any:
     return fleet.root.ctl("get policy global/sip -o json").json["policy"]["spec"]
 
 
-def test_an_edit_of_the_exported_file_keeps_secrets_and_the_owner(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_an_edit_of_the_exported_file_keeps_secrets_and_the_owner(fleet: Fleet, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("hunter2")
     fleet.root.ctl(f"create policy global/sip --priority 1 --secret app:key={tmp_path}/secret")
     fleet.root.ctl("label policy global/sip souverix/owner=voice")

@@ -27,9 +27,7 @@ def button(fleet: Fleet, title: str) -> str:
 def fix_button(domain: str, command: str) -> str:
     """Returns the address of the button of a vulnerability item that offers a command."""
     item = attention_pb2.AttentionItem(
-        kind=attention_pb2.ATTENTION_KIND_VULNERABILITY,
-        domain=domain,
-        next_step=f"souverixctl {command}",
+        kind=attention_pb2.ATTENTION_KIND_VULNERABILITY, domain=domain, next_step=f"souverixctl {command}"
     )
     return next_step_link(item, "/").url
 
@@ -176,9 +174,7 @@ def test_a_freeze_is_overridden_with_a_reason(fleet: Fleet) -> None:
         "create policy global/fix-sip --version sip=2 --node-tag a --node-tag b --priority -1 --wave 10%",
     ],
 )
-def test_the_fix_button_writes_the_same_policy_as_the_offered_command(
-    fleet: Fleet, command: str
-) -> None:
+def test_the_fix_button_writes_the_same_policy_as_the_offered_command(fleet: Fleet, command: str) -> None:
     fleet.root.ctl("create policy global/sip --version sip=1 --version db=1 --config sip:port=1")
     expected = fleet.root.ctl(command, "--dry-run", "-o", "json").json["policy"]
 
@@ -220,8 +216,7 @@ def test_the_page_shows_where_a_rollout_is_waiting(fleet: Fleet) -> None:
     assert "Waiting in global (wave: lab)" in text
     # The island has completed only the previous revision.
     assert re.search(
-        "zone ◆ autonomous unreachable Last known.* global updating .* island ◆ autonomous air-gapped",
-        text,
+        "zone ◆ autonomous unreachable Last known.* global updating .* island ◆ autonomous air-gapped", text
     )
     share = console_page(fleet, "/domains/zone/rollouts/global.sip").text
     assert "No failures known in zone, but the data is not current" in share
@@ -245,9 +240,7 @@ def test_a_zone_user_sees_the_outcome_of_only_that_zone(fleet: Fleet) -> None:
     fleet.add_node("z1", fleet.add_controller("zone"))
     fleet.add_node("elsewhere")
     user = fleet.add_user("zoe", "viewer", "zone")
-    fleet.root.ctl(
-        "create policy global/sip --config app:port=1 --soak-time 1m --wave 'id != elsewhere'"
-    )
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1m --wave 'id != elsewhere'")
 
     for headline in ("No failures in zone so far", "Finished in zone without failures"):
         fleet.advance(seconds=50)

@@ -9,13 +9,7 @@ import pytest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
 from tests.fleet.replacement import rebuild, replacement_token
-from tests.fleet.replication import (
-    assert_log_verifies,
-    audit_entries,
-    create_policy,
-    only_peer,
-    policies,
-)
+from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, only_peer, policies
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 REVOKE_ZONE = "federation revoke-controller zone-control --reason stolen"
@@ -142,9 +136,7 @@ def test_a_cutoff_older_than_the_retention_period_is_rejected(fleet: Fleet) -> N
 
 
 @pytest.mark.parametrize("is_paused_locally", [False, True])
-def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(
-    fleet: Fleet, is_paused_locally: bool
-) -> None:
+def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(fleet: Fleet, is_paused_locally: bool) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     region.ctl("create policy region/sip --config app:port=1 --soak-time 1s --yes")
@@ -159,9 +151,7 @@ def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(
         zone.ctl("rollout pause region/sip --in zone --reason suspicious")
 
     region.stop()
-    fleet.root.ctl(
-        "federation revoke-controller region-control --reason stolen --void-since", theft
-    )
+    fleet.root.ctl("federation revoke-controller region-control --reason stolen --void-since", theft)
     fleet.advance(seconds=5)
     rebuild(fleet, region)
     fleet.advance(seconds=RECONNECT_TIME_S)
@@ -232,9 +222,7 @@ def test_a_replacement_outranks_a_lost_ca_record_despite_a_slow_clock(fleet: Fle
     create_policy(new, "zone/new", durable_at="global")
 
 
-def test_a_report_says_where_to_find_the_writes_that_it_omits(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_report_says_where_to_find_the_writes_that_it_omits(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("federation.state.dropped_events.MAX_LISTED_BYTES", 1)
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)

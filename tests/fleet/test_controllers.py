@@ -121,21 +121,15 @@ def test_a_zone_user_sees_neither_the_parent_nor_a_sibling(fleet: Fleet) -> None
 
 
 def test_export_to_a_grandchild_names_its_parent(fleet: Fleet) -> None:
-    island = fleet.add_air_gapped_controller(
-        "island", fleet.add_controller("region", level="regional")
-    )
+    island = fleet.add_air_gapped_controller("island", fleet.add_controller("region", level="regional"))
     fleet.advance(seconds=5)
 
     for name in (island.name, island.id):
-        error = fleet.root.ctl(
-            "bundle export --to", name, "--out", fleet.directory, code=ExitCode.NOT_FOUND
-        ).err
+        error = fleet.root.ctl("bundle export --to", name, "--out", fleet.directory, code=ExitCode.NOT_FOUND).err
         assert "only with its parent, region-control" in error
 
 
-def test_the_root_follows_a_failover_of_a_grandchild(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_root_follows_a_failover_of_a_grandchild(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     share_logs_between_replicas(monkeypatch)
     zone = fleet.add_controller("edge", fleet.add_controller("region", level="regional"))
     with fail_over_to_standby(zone):

@@ -66,9 +66,7 @@ def test_reads_check_the_domains_that_their_request_does_not_name(fleet: Fleet) 
     lab_viewer = fleet.add_user("bob", "viewer", "lab")
     fleet.add_node("n1", zone).stop()
     fleet.advance(seconds=180)
-    item = root.api.ListAttentionItems(
-        attention_pb2.ListAttentionItemsRequest(domain="zone")
-    ).items[0]
+    item = root.api.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(domain="zone")).items[0]
     access = access_pb2.CheckAccessRequest(method="souverix.v1.NodeService/GetNode", domain="zone")
     controllers = controller_pb2.ListControllersRequest()
     at_both = [access, attention_pb2.GetAttentionItemRequest(name=item.name)]
@@ -115,8 +113,5 @@ def test_lists_check_every_domain_that_their_items_describe(fleet: Fleet) -> Non
     fleet.advance(seconds=60)
 
     assert select_current(root, at_root) + select_current(zone, at_zone) == []
-    unrelated = [
-        command_pb2.ListCommandsRequest(domain="lab"),
-        job_pb2.ListJobsRequest(domain="lab"),
-    ]
+    unrelated = [command_pb2.ListCommandsRequest(domain="lab"), job_pb2.ListJobsRequest(domain="lab")]
     assert select_current(root, unrelated) == unrelated

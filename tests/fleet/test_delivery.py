@@ -221,17 +221,13 @@ def test_a_blocked_version_does_not_expose_another_policys_version(sites: Sites)
     assert "requires a verified artifact" in sites.ctl("get drift a").out
 
 
-def test_a_policy_without_a_strategy_completes_only_when_its_nodes_have_applied_it(
-    sites: Sites,
-) -> None:
+def test_a_policy_without_a_strategy_completes_only_when_its_nodes_have_applied_it(sites: Sites) -> None:
     daemon = sites.add_node("n1")
     sites.push("2.0-bad", None)
     assert sites.get_state() == "TAIL"
     sites.wait_until(lambda: daemon.versions == ["2.0-bad", "1.0"])
     sites.wait(30)
-    assert (
-        "TAIL  not applied yet on 1 node, such as n1" in sites.ctl("rollout status global/sip").out
-    )
+    assert "TAIL  not applied yet on 1 node, such as n1" in sites.ctl("rollout status global/sip").out
 
     sites.push("2.1", None)
     sites.ctl("wait rollout global/sip --for state=COMPLETED")

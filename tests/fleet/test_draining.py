@@ -88,9 +88,7 @@ def test_a_draining_node_keeps_its_slot(sites: Sites) -> None:
     assert sorted(map(list_verbs, daemons)) == [[], ["before-change"]]
 
 
-def test_a_draining_node_does_not_install_a_release_that_has_paused_the_rollout(
-    sites: Sites,
-) -> None:
+def test_a_draining_node_does_not_install_a_release_that_has_paused_the_rollout(sites: Sites) -> None:
     sites.add_node("n1")
     busy, strategy = sites.add_node("n2"), {"soakTime": "10s"}
     sites.start(strategy)
@@ -144,9 +142,7 @@ def test_a_closing_window_defers_the_step(sites: Sites) -> None:
 
 
 @pytest.mark.parametrize("rollout", [POLICY, JOB])
-def test_a_step_that_starts_before_the_withdrawal_arrives_is_followed_to_its_end(
-    sites: Sites, rollout: str
-) -> None:
+def test_a_step_that_starts_before_the_withdrawal_arrives_is_followed_to_its_end(sites: Sites, rollout: str) -> None:
     busy = start_drain(sites, rollout)
     sites.fleet.partition(busy.host)
     sites.ctl(f"rollout pause {rollout}")

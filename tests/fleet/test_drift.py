@@ -9,12 +9,7 @@ from typing import Any
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import (
-    command_pb2,
-    domain_pb2,
-    drift_pb2,
-    node_pb2,
-)
+from souverix.v1 import command_pb2, domain_pb2, drift_pb2, node_pb2
 from tests.fleet.fleet import Controller, Fleet
 
 
@@ -37,9 +32,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     assert zone.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
     assert zone.node("silent-1").drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
 
-    root.ctl(
-        "create policy global/base --policy-version v1 --config app:stir.mode=hard --config app:rate.max=2000"
-    )
+    root.ctl("create policy global/base --policy-version v1 --config app:stir.mode=hard --config app:rate.max=2000")
     fleet.advance(seconds=3)
     root.ctl("command apply-config edge-1 --config app:stir.mode=soft --config app:rate.max=1")
     fleet.advance(seconds=60)
@@ -119,9 +112,7 @@ def test_the_cli_shows_waives_and_watches_drift(zone: Controller) -> None:
     assert zone.node_ids("score >= 1") == []
     zone.ctl("delete waiver edge-1 components.app.target_version")
 
-    watched = zone.watch(
-        "get drift zone -o json", meanwhile=lambda: zone.ctl("set desired-state edge-1 --replace")
-    )
+    watched = zone.watch("get drift zone -o json", meanwhile=lambda: zone.ctl("set desired-state edge-1 --replace"))
     changes = [json.loads(line) for line in watched.splitlines()]
     assert {change["changed"]["id"] for change in changes[:2]} == {"edge-1", "silent-1"}
     assert any(change.get("deleted") == "nodes/edge-1" for change in changes[2:])

@@ -62,9 +62,7 @@ def test_a_machine_waits_for_approval(fleet: Fleet, zone: Controller, tmp_path: 
     assert not zone.attention("ENROLLMENT_PENDING")
 
 
-def test_an_expired_certificate_is_recovered_manually_or_by_the_agent(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_an_expired_certificate_is_recovered_manually_or_by_the_agent(fleet: Fleet, zone: Controller) -> None:
     manual, automatic = fleet.add_node("manual", zone), fleet.add_node("automatic", zone)
     manual.stop()
     automatic.stop()

@@ -29,9 +29,7 @@ def read_log(at: Controller, user: str = "", **filters: Any) -> list[event_log_p
     assert events == page.events[::-1]
     for event in events:
         if event.name:
-            assert (
-                api.GetLogEvent(controller_pb2.GetLogEventRequest(name=event.name)).event == event
-            )
+            assert api.GetLogEvent(controller_pb2.GetLogEventRequest(name=event.name)).event == event
     return events
 
 
@@ -43,9 +41,7 @@ def read_policy_versions(at: Controller) -> list[tuple[str, int, str]]:
     ]
 
 
-def test_cli_fetches_the_events_that_conflicts_receipts_and_audit_entries_name(
-    fleet: Fleet,
-) -> None:
+def test_cli_fetches_the_events_that_conflicts_receipts_and_audit_entries_name(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
 
     def fetch_named_events(command: str) -> list[Any]:
@@ -162,10 +158,7 @@ def test_events_of_a_revoked_controller_are_void(fleet: Fleet) -> None:
     root.api.RevokeController(revocation)
     fleet.advance(seconds=20)
 
-    assert read_policy_versions(root) == [
-        ("honest", APPLIED, ""),
-        ("forged", VOID, "STREAM_SEALED"),
-    ]
+    assert read_policy_versions(root) == [("honest", APPLIED, ""), ("forged", VOID, "STREAM_SEALED")]
 
 
 def test_events_dropped_by_a_fork_repair_are_void(fleet: Fleet) -> None:

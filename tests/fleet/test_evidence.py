@@ -49,9 +49,7 @@ def can_read_current(controller: Controller, domain: str = "zone") -> bool:
     return controller.ctl(f"--current get policies --domain {domain}", code=None).code == 0
 
 
-def test_a_node_is_not_live_at_a_controller_that_it_has_not_reached(
-    fleet: Fleet, node: Host
-) -> None:
+def test_a_node_is_not_live_at_a_controller_that_it_has_not_reached(fleet: Fleet, node: Host) -> None:
     fleet.add_controller("other").stop()
     fleet.root.ctl("set placement n1 --domain other")
 
@@ -60,18 +58,14 @@ def test_a_node_is_not_live_at_a_controller_that_it_has_not_reached(
     assert last_known.last_seen_time.seconds == pytest.approx(time.time(), abs=20)
 
 
-def test_a_node_stays_live_when_it_moves_within_its_controller(
-    fleet: Fleet, zone: Controller, node: Host
-) -> None:
+def test_a_node_stays_live_when_it_moves_within_its_controller(fleet: Fleet, zone: Controller, node: Host) -> None:
     zone.ctl("create domain rack --parent zone --kind cluster")
     zone.ctl("set placement n1 --domain rack")
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert is_live(fleet.root)
 
 
-def test_a_dead_node_is_not_live_after_its_zone_is_rebuilt(
-    fleet: Fleet, zone: Controller, node: Host
-) -> None:
+def test_a_dead_node_is_not_live_after_its_zone_is_rebuilt(fleet: Fleet, zone: Controller, node: Host) -> None:
     zone.stop()
     node.stop()
     rebuild(fleet, zone)
@@ -80,9 +74,7 @@ def test_a_dead_node_is_not_live_after_its_zone_is_rebuilt(
     assert can_read_current(fleet.root)
 
 
-def test_a_dead_node_is_not_live_after_a_long_controller_outage(
-    fleet: Fleet, zone: Controller, node: Host
-) -> None:
+def test_a_dead_node_is_not_live_after_a_long_controller_outage(fleet: Fleet, zone: Controller, node: Host) -> None:
     fleet.advance(seconds=100)
     zone.stop()
     node.stop()
@@ -124,8 +116,7 @@ def test_a_revoked_controller_is_reported_and_not_current_until_it_is_rebuilt(
     assert "--replace" in item.next_step
     assert not fleet.root.attention("CONTROLLER_DISCONNECTED")
     assert (
-        "CONNECTIVITY_MODE_DISCONNECTED"
-        in fleet.root.ctl("get domain zone -o json").json["domain"]["controllerMode"]
+        "CONNECTIVITY_MODE_DISCONNECTED" in fleet.root.ctl("get domain zone -o json").json["domain"]["controllerMode"]
     )
 
     rebuild(fleet, zone)
@@ -153,9 +144,7 @@ def test_a_revoked_region_is_no_evidence_for_its_zones(
     assert is_live(fleet.root)
 
 
-def test_an_open_link_is_no_evidence_while_reports_are_throttled(
-    fleet: Fleet, region: Controller, node: Host
-) -> None:
+def test_an_open_link_is_no_evidence_while_reports_are_throttled(fleet: Fleet, region: Controller, node: Host) -> None:
     region.ctl("set domain region --child-limit 'zone events=1'")
     fleet.record_reports(node, count=3)
     node.stop()
@@ -201,9 +190,7 @@ def test_other_events_do_not_make_paused_reports_look_newer(
             assert controller.node("n1").last_known_time.seconds == pytest.approx(pause_s, abs=10)
 
 
-def test_the_heat_map_does_not_rule_out_drift_on_unknown_nodes(
-    fleet: Fleet, zone: Controller, node: Host
-) -> None:
+def test_the_heat_map_does_not_rule_out_drift_on_unknown_nodes(fleet: Fleet, zone: Controller, node: Host) -> None:
     fleet.add_node("n2", zone).stop()
     fleet.advance(seconds=5)
     page = console_page(fleet, "/domains/zone").text
@@ -266,9 +253,7 @@ def test_data_is_as_old_as_the_bundle_that_carried_it(fleet: Fleet, region: Cont
         assert export_s - 5 <= past.connectivity.unreachable_since_time.seconds <= export_s
 
 
-def test_a_bundle_does_not_make_a_zone_that_never_connected_current(
-    fleet: Fleet, region: Controller
-) -> None:
+def test_a_bundle_does_not_make_a_zone_that_never_connected_current(fleet: Fleet, region: Controller) -> None:
     zone = Controller(fleet, "zone", region)
     zone.admin = "zone-admin"
     zone.join_by_files(region.create_token("--child", "zone", "--level", "local"))
@@ -302,9 +287,7 @@ def test_a_domain_that_never_synced_is_unreachable_since_its_creation(
     assert "air-gapped, nothing received yet" in page
 
 
-def test_the_domain_tree_shows_a_revoked_controller(
-    fleet: Fleet, region: Controller, zone: Controller
-) -> None:
+def test_the_domain_tree_shows_a_revoked_controller(fleet: Fleet, region: Controller, zone: Controller) -> None:
     region.ctl("federation revoke-controller zone-control --reason stolen")
     fleet.advance(seconds=5)
     assert "controller revoked" in fleet.root.ctl("federation status").out

@@ -45,9 +45,7 @@ def create_nodes(controller: Controller, prefix: str, count: int = 1) -> None:
         controller.api.CreateNode(node_pb2.CreateNodeRequest(node_id=f"{prefix}-{number}"))
 
 
-def test_exporters_share_topics_and_a_moved_node_changes_its_key(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_exporters_share_topics_and_a_moved_node_changes_its_key(fleet: Fleet, kafka: MemoryKafka) -> None:
     root, north, south = fleet.root, fleet.add_controller("n"), fleet.add_controller("n-2")
     create_nodes(root, "root")
     create_nodes(north, "edge", 3)
@@ -83,9 +81,7 @@ def test_exporters_share_topics_and_a_moved_node_changes_its_key(
 
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("seed", range(2))
-def test_random_failures_lose_and_duplicate_nothing(
-    fleet: Fleet, kafka: MemoryKafka, seed: int
-) -> None:
+def test_random_failures_lose_and_duplicate_nothing(fleet: Fleet, kafka: MemoryKafka, seed: int) -> None:
     root, rng = fleet.root, random.Random(seed)
     outcomes: list[Outcome] = ["committed", "aborted", "unacknowledged"]
     kafka.decide_outcome = lambda _: rng.choices(outcomes, (10, 1, 1))[0]
@@ -130,15 +126,11 @@ def test_restart_exports_only_what_changed(fleet: Fleet, kafka: MemoryKafka) -> 
 
 
 @pytest.mark.usefixtures("small_batches")
-def test_interrupted_snapshot_restarts_and_deletes_its_stale_keys(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_interrupted_snapshot_restarts_and_deletes_its_stale_keys(fleet: Fleet, kafka: MemoryKafka) -> None:
     create_nodes(fleet.root, "edge", 10)
     kafka.decide_outcome = lambda _: "aborted" if kafka.compact(Topic.NODES) else "committed"
     exporter = ExporterHost(fleet, kafka, fleet.root)
-    assert {"nodes/edge-0", "nodes/edge-9"} & set(exporter.read_state(Topic.NODES)) == {
-        "nodes/edge-0"
-    }
+    assert {"nodes/edge-0", "nodes/edge-9"} & set(exporter.read_state(Topic.NODES)) == {"nodes/edge-0"}
     assert "nodes" not in exporter.lag_s
 
     fleet.root.ctl("delete node edge-0")
@@ -148,9 +140,7 @@ def test_interrupted_snapshot_restarts_and_deletes_its_stale_keys(
     exporter.assert_mirrors_api()
 
 
-def test_restores_delete_lost_resources_and_report_audit_gaps(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_restores_delete_lost_resources_and_report_audit_gaps(fleet: Fleet, kafka: MemoryKafka) -> None:
     root = fleet.root
     exporter = ExporterHost(fleet, kafka, root)
     create_nodes(root, "kept")
@@ -174,9 +164,7 @@ def test_restores_delete_lost_resources_and_report_audit_gaps(
         )
 
 
-def test_replaced_instance_stands_by_until_the_other_stops(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_replaced_instance_stands_by_until_the_other_stops(fleet: Fleet, kafka: MemoryKafka) -> None:
     first, second = (ExporterHost(fleet, kafka, fleet.root) for _ in range(2))
     (writers,) = kafka.writers.values()
     fleet.advance(seconds=3 * TAKEOVER_AFTER_S)
@@ -191,9 +179,7 @@ def test_replaced_instance_stands_by_until_the_other_stops(
     first.assert_mirrors_api()
 
 
-def test_instance_without_the_role_does_not_fence_a_working_one(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_instance_without_the_role_does_not_fence_a_working_one(fleet: Fleet, kafka: MemoryKafka) -> None:
     working = ExporterHost(fleet, kafka, fleet.root)
     denied = ExporterHost(fleet, kafka, fleet.root, role="viewer")
     fleet.advance(seconds=RECOVERY_TIME_S)
@@ -208,9 +194,7 @@ def test_kafka_outage_stops_reading_and_shows_as_lag(fleet: Fleet, kafka: Memory
     fleet.advance(seconds=RECOVERY_TIME_S)
     kafka.available.clear()
 
-    with mock.patch.object(
-        EventEncoder, "encode", autospec=True, side_effect=EventEncoder.encode
-    ) as encode:
+    with mock.patch.object(EventEncoder, "encode", autospec=True, side_effect=EventEncoder.encode) as encode:
         create_nodes(fleet.root, "edge", 30)
         fleet.advance(seconds=45)
 
@@ -236,9 +220,7 @@ def test_slow_snapshot_logs_its_progress(fleet: Fleet, kafka: MemoryKafka) -> No
     assert "nodes: snapshot complete: 20 records" in exporter.log
 
 
-def test_oversized_record_is_reported_and_exported_once_the_limit_is_raised(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_oversized_record_is_reported_and_exported_once_the_limit_is_raised(fleet: Fleet, kafka: MemoryKafka) -> None:
     kafka.recreate_topic(Topic.POLICIES)
     default_topic = kafka.topics[Topic.POLICIES]
     kafka.topics[Topic.POLICIES] = default_topic._replace(max_record_bytes=1000)
@@ -307,15 +289,11 @@ def test_exporter_outlives_its_first_certificate(
     assert set(exporter.read_state(Topic.NODES)) == {"nodes/edge-0"}
 
 
-def test_exporter_follows_a_root_ca_rotation(
-    fleet: Fleet, kafka: MemoryKafka, tmp_path: Path
-) -> None:
+def test_exporter_follows_a_root_ca_rotation(fleet: Fleet, kafka: MemoryKafka, tmp_path: Path) -> None:
     root = fleet.root
     exporter = ExporterHost(fleet, kafka, root)
     passphrase, new_root = fleet.offline_dir / "passphrase", tmp_path / "new-root"
-    root.ctl(
-        f"pki init --trust-domain {TRUST_DOMAIN} --passphrase-file {passphrase} --out {new_root}"
-    )
+    root.ctl(f"pki init --trust-domain {TRUST_DOMAIN} --passphrase-file {passphrase} --out {new_root}")
 
     for step in (
         f"start global --ca-dir {fleet.offline_dir} --passphrase-file {passphrase} "
@@ -355,9 +333,7 @@ def test_air_gapped_moved_and_retired_zones_are_mirrored(fleet: Fleet, kafka: Me
         assert not exporter.read_audit("AuditStreamGap")
 
 
-def test_unknown_domain_is_reported_before_anything_is_written(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_unknown_domain_is_reported_before_anything_is_written(fleet: Fleet, kafka: MemoryKafka) -> None:
     exporter = ExporterHost(fleet, kafka, fleet.root)
     exporter.configure({"domain": "typo"})
     exporter.restart()
@@ -367,17 +343,11 @@ def test_unknown_domain_is_reported_before_anything_is_written(
     assert not [record for record in kafka.records if "/typo/" in record.key]
 
 
-def test_certificate_that_the_controller_cannot_renew_is_reported(
-    fleet: Fleet, kafka: MemoryKafka
-) -> None:
+def test_certificate_that_the_controller_cannot_renew_is_reported(fleet: Fleet, kafka: MemoryKafka) -> None:
     zone = fleet.add_controller("zone")
     exporter = ExporterHost(fleet, kafka, fleet.root)
     exporter.configure(
-        {
-            "domain": zone.name,
-            "controller.addresses": [zone.address],
-            "controller.server_name": zone.server_name,
-        }
+        {"domain": zone.name, "controller.addresses": [zone.address], "controller.server_name": zone.server_name}
     )
     exporter.restart()
     fleet.advance(seconds=RECOVERY_TIME_S)
@@ -426,11 +396,7 @@ def test_exporter_leaves_a_replica_that_has_lost_its_log(
     root, zone = fleet.root, fleet.add_controller("zone")
     exporter = ExporterHost(fleet, kafka, root)
     exporter.configure(
-        {
-            "domain": "zone",
-            "controller.addresses": [zone.address, root.address],
-            "controller.server_name": "",
-        }
+        {"domain": "zone", "controller.addresses": [zone.address, root.address], "controller.server_name": ""}
     )
     exporter.restart()
     fleet.advance(seconds=RECOVERY_TIME_S)

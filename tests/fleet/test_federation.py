@@ -4,19 +4,9 @@ from __future__ import annotations
 
 from grpc import StatusCode
 
-from souverix.v1 import (
-    command_pb2,
-    domain_pb2,
-    node_pb2,
-)
+from souverix.v1 import command_pb2, domain_pb2, node_pb2
 from tests.fleet.fleet import ADMIN, Fleet
-from tests.fleet.replication import (
-    assert_log_verifies,
-    create_policy,
-    policies,
-    rejected,
-    update_policy,
-)
+from tests.fleet.replication import assert_log_verifies, create_policy, policies, rejected, update_policy
 
 
 def test_domains_and_writes_replicate_up_and_down(fleet: Fleet) -> None:
@@ -99,26 +89,13 @@ def test_the_root_sees_and_commands_the_nodes_of_a_zone(fleet: Fleet) -> None:
     for name in names:
         fleet.add_node(name, zone)
 
-    nodes = api.ListNodes(
-        node_pb2.ListNodesRequest(domain="zone", view=node_pb2.NODE_VIEW_FULL)
-    ).nodes
+    nodes = api.ListNodes(node_pb2.ListNodesRequest(domain="zone", view=node_pb2.NODE_VIEW_FULL)).nodes
     assert [node.id for node in nodes if node.inventory.memory_bytes] == names
 
-    for semantics in (
-        command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE,
-        command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
-    ):
+    for semantics in (command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE, command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE):
         request = command_pb2.IssueCommandRequest(targets={"domain": "zone"}, semantics=semantics)
-        request.action.apply_config.components["app"].document.update(
-            {"rate_limit": {"max_cps": 2000}}
-        )
+        request.action.apply_config.components["app"].document.update({"rate_limit": {"max_cps": 2000}})
         command = api.IssueCommand(request).command
-        updates = api.WatchDeliveries(
-            command_pb2.WatchDeliveriesRequest(name=command.name), timeout=30
-        )
-        states = {
-            update.changed.node: update.changed.state
-            for update in updates
-            if update.HasField("changed")
-        }
+        updates = api.WatchDeliveries(command_pb2.WatchDeliveriesRequest(name=command.name), timeout=30)
+        states = {update.changed.node: update.changed.state for update in updates if update.HasField("changed")}
         assert states == dict.fromkeys(names, command_pb2.DELIVERY_STATE_SUCCEEDED)

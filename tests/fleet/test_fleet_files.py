@@ -13,9 +13,7 @@ def export_another_federation(fleet: Fleet, directory: Path) -> None:
     with Fleet(fleet.directory / "source", fleet.clock) as source:
         source.init()
         ctl = source.root.ctl
-        ctl(
-            "create domain site-1 --parent global --kind edge-zone --display-name site-1 --label a=b"
-        )
+        ctl("create domain site-1 --parent global --kind edge-zone --display-name site-1 --label a=b")
         ctl("create domain cell-1 --parent site-1")
         ctl("create domain site-2 --parent global")
         ctl("create domain cell-2 --parent site-2")
@@ -37,9 +35,7 @@ def export_another_federation(fleet: Fleet, directory: Path) -> None:
 
 
 def contents(directory: Path) -> dict[str, str]:
-    return {
-        str(file.relative_to(directory)): file.read_text() for file in directory.glob("*/**/*.yaml")
-    }
+    return {str(file.relative_to(directory)): file.read_text() for file in directory.glob("*/**/*.yaml")}
 
 
 def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) -> None:

@@ -33,16 +33,9 @@ def simulate(fleet: Fleet, scenario: str, *, seed: int = 1, relays: int = 0) -> 
 
     options = f"--nodes {len(NODES)} --scenario {scenario} --seed {seed} --register"
     options += f" --controller {root.address} --ca-dir {directory}/ca"
-    options += (
-        f" --relays {relays} --tls {directory}"
-        if relays
-        else f" --streams --tls {directory}/sim-relay-1"
-    )
+    options += f" --relays {relays} --tls {directory}" if relays else f" --streams --tls {directory}/sim-relay-1"
     # The command line builds the settings, and a host runs them in the background.
-    with (
-        mock.patch("souverix.fleetsim.main.run_fleet") as run,
-        mock.patch("souverix.fleetsim.main.set_up_logs"),
-    ):
+    with mock.patch("souverix.fleetsim.main.run_fleet") as run, mock.patch("souverix.fleetsim.main.set_up_logs"):
         run_command(souverix_fleetsim, options.split())
     simulator = Host("simulator", directory, lambda _: run_fleet(*run.call_args.args), root)
     fleet.launch(simulator)
@@ -95,9 +88,7 @@ def test_misbehaving_nodes_are_labelled_and_do_not_affect_others(
     fleet: Fleet, capsys: pytest.CaptureFixture[str], relays: int
 ) -> None:
     root = fleet.root
-    simulate(
-        fleet, "unruly", seed=577, relays=relays
-    )  # This seed produces every kind of violation.
+    simulate(fleet, "unruly", seed=577, relays=relays)  # This seed produces every kind of violation.
     fleet.advance(seconds=20)
 
     orderly = [node for node in NODES if LABEL not in root.node(node).spec.labels]
@@ -119,9 +110,7 @@ def test_the_help_lists_every_scenario_and_an_example() -> None:
 def test_a_node_does_not_upgrade_before_its_wave(fleet: Fleet) -> None:
     simulate(fleet, "upgrades")
 
-    fleet.root.ctl(
-        "create policy global/app --version app=9.9.9 --wave 'id = sim-01' --soak-time 10m --yes"
-    )
+    fleet.root.ctl("create policy global/app --version app=9.9.9 --wave 'id = sim-01' --soak-time 10m --yes")
     fleet.advance(seconds=40)
 
     upgraded = fleet.root.ctl("get nodes --filter 'version.app = 9.9.9' -o json").json["nodes"]

@@ -116,9 +116,7 @@ def test_a_grant_reveals_a_disk_rollback(fleet: Fleet) -> None:
     assert policies(fleet.root, "zone") == {"sip": "v1"}
 
 
-def test_a_zone_that_was_rebuilt_after_the_backup_displaces_its_old_host_again(
-    fleet: Fleet,
-) -> None:
+def test_a_zone_that_was_rebuilt_after_the_backup_displaces_its_old_host_again(fleet: Fleet) -> None:
     root, old = fleet.root, fleet.add_controller("zone")
     backup = root.back_up()
     new = Controller(fleet, "zone", root, host="new-host")
@@ -152,9 +150,7 @@ def test_join_with_a_new_token_explains_how_to_rejoin(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(
-    fleet: Fleet, tmp_path: Path, is_encrypted: bool
-) -> None:
+def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(fleet: Fleet, tmp_path: Path, is_encrypted: bool) -> None:
     root, backup = fleet.root, fleet.root.back_up()
     zone = fleet.add_air_gapped_controller("zone")
     root.send_bundle(zone)

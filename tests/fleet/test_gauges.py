@@ -55,9 +55,7 @@ def site(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Site:
     return site
 
 
-def test_a_held_gauge_is_dated_upstream_and_leaves_the_link_in_sync(
-    fleet: Fleet, site: Site
-) -> None:
+def test_a_held_gauge_is_dated_upstream_and_leaves_the_link_in_sync(fleet: Fleet, site: Site) -> None:
     root = fleet.root
     fleet.advance(seconds=120)
 
@@ -65,9 +63,7 @@ def test_a_held_gauge_is_dated_upstream_and_leaves_the_link_in_sync(
     assert re.search(r"app\.load +1 +2m", root.ctl("describe node edge").out)
     [row] = csv.DictReader(root.ctl("get nodes -o csv").out.splitlines())
     assert row["GAUGE AGE"]
-    assert re.search(
-        r"app\.load: 1.*reported .*2 ?m.* ago", console_page(fleet, "/nodes/edge").text
-    )
+    assert re.search(r"app\.load: 1.*reported .*2 ?m.* ago", console_page(fleet, "/nodes/edge").text)
     assert "local_report" in site.zone.ctl("get observations edge -o json").out
     assert backlog(site.zone) == 0
     assert "VERIFIED" in root.ctl("get controllers").out
@@ -106,9 +102,7 @@ def test_an_agent_repeats_a_gauge_that_a_restore_has_lost(fleet: Fleet, site: Si
     assert get_load(site.zone) == get_load(fleet.root) == 3
 
 
-def test_new_limits_crossings_and_state_changes_go_upstream_at_once(
-    fleet: Fleet, site: Site
-) -> None:
+def test_new_limits_crossings_and_state_changes_go_upstream_at_once(fleet: Fleet, site: Site) -> None:
     root = fleet.root
     limit_load(root, 10)
     fleet.advance(seconds=2)
@@ -125,9 +119,7 @@ def test_new_limits_crossings_and_state_changes_go_upstream_at_once(
     assert get_load(root) == 7
 
 
-def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time(
-    fleet: Fleet, site: Site
-) -> None:
+def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time(fleet: Fleet, site: Site) -> None:
     root = fleet.root
     fleet.advance(seconds=120)
     fleet.partition(site.zone)
@@ -164,8 +156,7 @@ def count_unknown(at: Controller) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize(
-    ("maximum", "state", "restarts"),
-    [(1, "DRIFTING", False), (5, "IN_SPEC", False), (5, "IN_SPEC", True)],
+    ("maximum", "state", "restarts"), [(1, "DRIFTING", False), (5, "IN_SPEC", False), (5, "IN_SPEC", True)]
 )
 def test_a_limit_is_met_only_as_of_the_gauge_time_until_a_connected_zone_acknowledges_it(
     fleet: Fleet, site: Site, maximum: int, state: str, restarts: bool

@@ -15,18 +15,11 @@ from tests.signers import Signer
 
 ONE = {"maxUnavailable": 1, "soakTime": "10s"}
 LAB = {"waves": [{"name": "lab", "nodeFilter": "id = lab"}], "soakTime": "10s"}
-RELEASE = {
-    "kind": "ARTIFACT_KIND_PACKAGE",
-    "component": "sip",
-    "version": "2.0",
-    "digest": f"sha256:{'0' * 64}",
-}
+RELEASE = {"kind": "ARTIFACT_KIND_PACKAGE", "component": "sip", "version": "2.0", "digest": f"sha256:{'0' * 64}"}
 
 
 @pytest.mark.parametrize(("action", "state"), [("abort", "ABORTED"), ("pause", "PAUSED")])
-def test_watching_a_failed_rollout_fails_the_pipeline(
-    sites: Sites, action: str, state: str
-) -> None:
+def test_watching_a_failed_rollout_fails_the_pipeline(sites: Sites, action: str, state: str) -> None:
     sites.add_node("n1")
     sites.start(strategy := ONE | {"onFailure": action})
     sites.push("2.0-bad", strategy)
@@ -50,9 +43,7 @@ def test_waiting_for_a_stopped_job_fails(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize(("action", "word"), [("pause", "paused"), ("abort", "aborted")])
 @pytest.mark.parametrize("reason", ["", "busy hour"])
-def test_the_status_names_who_stopped_a_rollout(
-    fleet: Fleet, action: str, word: str, reason: str
-) -> None:
+def test_the_status_names_who_stopped_a_rollout(fleet: Fleet, action: str, word: str, reason: str) -> None:
     ctl, alice = fleet.root.ctl, fleet.add_user("alice", "domain-admin")
     ctl("create node offline")
     ctl("create job global/restart --action restart --yes")
@@ -153,9 +144,7 @@ def test_diff_verifies_a_new_artifact(sites: Sites, is_signed: bool) -> None:
     sites.start(ONE)
     signer, file = Signer("release"), sites.fleet.directory / "trust.yaml"
     trusted = {"name": "release", "publicKeyPem": signer.public_pem, "uses": ["SIGNER_USE_PAYLOAD"]}
-    file.write_text(
-        yaml.safe_dump({"signers": [trusted], "enforcement": "ENFORCEMENT_MODE_ENFORCE"})
-    )
+    file.write_text(yaml.safe_dump({"signers": [trusted], "enforcement": "ENFORCEMENT_MODE_ENFORCE"}))
     sites.ctl("set supply-policy global -f", file)
     spec: dict[str, object] = dict(RELEASE)
     if is_signed:

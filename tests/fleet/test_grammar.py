@@ -109,14 +109,9 @@ def test_edit_never_overwrites_a_concurrent_change(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize(
     ("kind", "document"),
-    [
-        ("supply-policy", "spec: {minSlsaBuildLevel: 2}"),
-        ("attestation-policy", "spec: {pinnedRegisters: [boot.id]}"),
-    ],
+    [("supply-policy", "spec: {minSlsaBuildLevel: 2}"), ("attestation-policy", "spec: {pinnedRegisters: [boot.id]}")],
 )
-def test_the_first_edit_of_a_domain_policy_detects_a_concurrent_one(
-    fleet: Fleet, kind: str, document: str
-) -> None:
+def test_the_first_edit_of_a_domain_policy_detects_a_concurrent_one(fleet: Fleet, kind: str, document: str) -> None:
     def edit_slowly(_: str) -> str:
         with editor(lambda _: document):
             assert "changed" in fleet.root.ctl(f"edit {kind} global").out
@@ -193,9 +188,7 @@ def test_changing_many_nodes_needs_confirmation(fleet: Fleet) -> None:
     nodes = [f"node: {{name: m-{n}, domain: many, spec: {{tags: [m]}}}}" for n in range(MANY)]
     ctl("apply -f", manifest(fleet, "domain: {name: many, spec: {parent: global}}", *nodes))
     fleet.advance(seconds=1)
-    policy = manifest(
-        fleet, "policy: {name: many/filed, spec: {components: {app: {targetVersion: '3'}}}}"
-    )
+    policy = manifest(fleet, "policy: {name: many/filed, spec: {components: {app: {targetVersion: '3'}}}}")
 
     for line in (
         "create policy many/p --version app=1",
@@ -248,9 +241,7 @@ def test_apply_counts_a_node_once(fleet: Fleet) -> None:
 def test_a_zone_that_never_synced_has_an_unknown_number_of_nodes(fleet: Fleet) -> None:
     root = fleet.root
     Controller(fleet, "zone", root).install("join", root.create_token("--child", "zone"))
-    policy = manifest(
-        fleet, "policy: {name: global/filed, spec: {components: {app: {targetVersion: '1'}}}}"
-    )
+    policy = manifest(fleet, "policy: {name: global/filed, spec: {components: {app: {targetVersion: '1'}}}}")
 
     for line in ("create policy global/p --version app=1", f"apply -f {policy}"):
         assert "unknown number of nodes" in root.ctl(line, code=ExitCode.USAGE).err, line

@@ -6,10 +6,7 @@ import itertools
 from typing import Any
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import (
-    connectivity_pb2,
-    graph_pb2,
-)
+from souverix.v1 import connectivity_pb2, graph_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 
 
@@ -19,9 +16,7 @@ def test_edges_between_and_within_zones_during_a_partition(fleet: Fleet) -> None
     fleet.add_node("east-1", east)
     fleet.add_node("west-1", west)
 
-    spec = graph_pb2.RelationshipSpec(
-        from_node="east-1", to_node="west-1", type=graph_pb2.EDGE_TYPE_SIGNALING
-    )
+    spec = graph_pb2.RelationshipSpec(from_node="east-1", to_node="west-1", type=graph_pb2.EDGE_TYPE_SIGNALING)
     created = root.api.CreateRelationship(graph_pb2.CreateRelationshipRequest(spec=spec))
     assert (created.relationship.domain, created.receipt.controller) == ("region", region.id)
 
@@ -79,9 +74,7 @@ def test_the_cli_draws_the_graph_and_finds_impact_and_paths(fleet: Fleet) -> Non
 
 def test_a_stopped_node_takes_its_edges_down(fleet: Fleet) -> None:
     node = fleet.add_node("edge-1", fleet.add_controller("zone"))
-    request = graph_pb2.WatchGraphRequest(
-        root="nodes/edge-1", depth=1, edge_types=[graph_pb2.EDGE_TYPE_CONTROL]
-    )
+    request = graph_pb2.WatchGraphRequest(root="nodes/edge-1", depth=1, edge_types=[graph_pb2.EDGE_TYPE_CONTROL])
     watch = fleet.root.api.WatchGraph(request, timeout=10)
     snapshot = itertools.takewhile(lambda change: not change.HasField("bookmark"), watch)
     [edge] = [change.edge for change in snapshot if change.HasField("edge")]

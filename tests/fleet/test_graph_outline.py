@@ -134,9 +134,7 @@ def test_a_link_record_from_before_a_restart_is_not_evidence(fleet: Fleet) -> No
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     fleet.advance(seconds=30)
-    assert (
-        entries(get_outline(fleet.root))["zone"].link.health.state == graph_pb2.EDGE_HEALTH_STATE_OK
-    )
+    assert entries(get_outline(fleet.root))["zone"].link.health.state == graph_pb2.EDGE_HEALTH_STATE_OK
 
     region.stop()
     zone.stop()

@@ -59,9 +59,7 @@ def test_idle_work_is_at_most_linear_in_the_number_of_children(fleet: Fleet) -> 
 def test_completed_rollouts_cause_no_idle_work(fleet: Fleet) -> None:
     def roll_out(numbers: range) -> None:
         for number in numbers:
-            fleet.root.ctl(
-                f"create policy global/p{number} --config app{number}:port=1 --max-unavailable 1 --yes"
-            )
+            fleet.root.ctl(f"create policy global/p{number} --config app{number}:port=1 --max-unavailable 1 --yes")
             fleet.root.ctl(f"create job global/j{number} --action restart --yes")
 
     roll_out(range(1))

@@ -29,10 +29,7 @@ def test_booted_image_and_package_error_reach_the_api_cli_and_console(
     node = fleet.root.node("edge-1")
     assert node.supply_chain.software.os_image.version == IMAGE
     assert node.inventory.packages_error == REASON
-    for text in (
-        fleet.root.ctl("get node edge-1 -o json").out,
-        console_page(fleet, "/nodes/edge-1").text,
-    ):
+    for text in (fleet.root.ctl("get node edge-1 -o json").out, console_page(fleet, "/nodes/edge-1").text):
         assert IMAGE in text
         assert REASON in text
     assert REASON in console_page(fleet, "/nodes/edge-1/packages").text

@@ -9,14 +9,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1.sync_pb2 import StreamPosition
 from souverix.v1 import controller_pb2
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import (
-    audit_entries,
-    create_policy,
-    incarnation,
-    policies,
-    restore_snapshot,
-    take_snapshot,
-)
+from tests.fleet.replication import audit_entries, create_policy, incarnation, policies, restore_snapshot, take_snapshot
 
 #: Long enough for an agent or a child to redial twice.
 RECONNECT_TIME_S = 30
@@ -34,9 +27,7 @@ def is_recovering(controller: Controller) -> bool:
 
 
 @pytest.mark.parametrize("is_relayed", [False, True], ids=["direct", "relayed"])
-def test_agents_reveal_a_disk_rollback_once_without_any_peer(
-    fleet: Fleet, is_relayed: bool
-) -> None:
+def test_agents_reveal_a_disk_rollback_once_without_any_peer(fleet: Fleet, is_relayed: bool) -> None:
     root = fleet.root
     fleet.add_controller("zone").stop()
     relay = fleet.add_relay("relay") if is_relayed else None
@@ -62,9 +53,7 @@ def test_agents_reveal_a_disk_rollback_once_without_any_peer(
 
 
 @pytest.mark.parametrize("skews_s", [(SKEW_S, 0), (0, -SKEW_S)], ids=["fast", "slow"])
-def test_agent_reveals_a_restore_with_a_higher_number(
-    fleet: Fleet, skews_s: tuple[int, int]
-) -> None:
+def test_agent_reveals_a_restore_with_a_higher_number(fleet: Fleet, skews_s: tuple[int, int]) -> None:
     root, node = fleet.root, fleet.add_node("n1")
     backup, incarnations = root.back_up(), []
 
@@ -83,9 +72,7 @@ def test_agent_reveals_a_restore_with_a_higher_number(
 
 @pytest.mark.parametrize("transport", ["link", "bundles"])
 @pytest.mark.parametrize("domain", ["global", "zone"])
-def test_peer_reveals_a_restore_with_a_higher_number(
-    fleet: Fleet, domain: str, transport: str
-) -> None:
+def test_peer_reveals_a_restore_with_a_higher_number(fleet: Fleet, domain: str, transport: str) -> None:
     root, has_link = fleet.root, transport == "link"
     zone = fleet.add_controller("zone") if has_link else fleet.add_air_gapped_controller("zone")
     restored, peer = (root, zone) if domain == "global" else (zone, root)

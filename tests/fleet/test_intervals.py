@@ -5,9 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import (
-    connectivity_pb2,
-)
+from souverix.v1 import connectivity_pb2
 from tests.fleet.fleet import Fleet
 
 WEEK_S = 7 * 86_400
@@ -25,10 +23,7 @@ def test_a_node_renews_before_a_long_pause_and_announces_its_return(fleet: Fleet
     fleet.advance(seconds=10)
     connectivity = root.node("buoy").connectivity
     assert connectivity.link.mode == connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
-    assert (connectivity.link.reason, connectivity.link.relay) == (
-        "scheduled_connection_complete",
-        "mast",
-    )
+    assert (connectivity.link.reason, connectivity.link.relay) == ("scheduled_connection_complete", "mast")
     # The old certificate had 14 hours left. The node returns when the new one is due for renewal.
     return_time = connectivity.return_eta.ToDatetime(UTC)
     assert timedelta(hours=15) < return_time - datetime.now(UTC) < timedelta(hours=17)
@@ -37,9 +32,7 @@ def test_a_node_renews_before_a_long_pause_and_announces_its_return(fleet: Fleet
     assert "will expire before it reaches" in root.ctl("command ping buoy --ttl 1h").err
     command = root.ctl("command ping buoy -o json").json["command"]
     assert datetime.fromisoformat(command["expireTime"]) > return_time
-    waited = root.ctl(
-        f"wait command {command['id']} --for done=true --wait-timeout 1s", code=ExitCode.TIMEOUT
-    )
+    waited = root.ctl(f"wait command {command['id']} --for done=true --wait-timeout 1s", code=ExitCode.TIMEOUT)
     assert "scheduled connections, up to" in waited.err
 
     zone.restart()

@@ -32,10 +32,7 @@ def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet:
     assert issuer("from-key-store") == active.certificate
 
     shutil.rmtree(root.data_dir)
-    assert (
-        "start the controller first"
-        in root.run(*command, fleet.directory / "unaudited", code=1).err
-    )
+    assert "start the controller first" in root.run(*command, fleet.directory / "unaudited", code=1).err
 
     root.data_dir.mkdir()
     assert issuer("from-files") == configured.certificate

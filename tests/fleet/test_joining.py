@@ -11,14 +11,9 @@ import pytest
 from souverix.node.main import main as souverix_node
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import read_signing_key, read_tls_key
-from souverix.v1 import (
-    controller_pb2,
-)
+from souverix.v1 import controller_pb2
 from tests.fleet.fleet import ADMIN, RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replication import (
-    create_policy,
-    only_peer,
-)
+from tests.fleet.replication import create_policy, only_peer
 from tests.fleet.runtime import Host, Output, run_command
 from tests.signers import Signer, pins
 
@@ -58,9 +53,7 @@ def test_init_overwrites_nothing(fleet: Fleet, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("by_file", [False, True])
-def test_join_without_etcd_writes_nothing_and_keeps_the_token(
-    fleet: Fleet, tmp_path: Path, by_file: bool
-) -> None:
+def test_join_without_etcd_writes_nothing_and_keeps_the_token(fleet: Fleet, tmp_path: Path, by_file: bool) -> None:
     token, request = fleet.root.create_token("--child", "zone"), tmp_path / "request"
     zone = Controller(fleet, "zone", fleet.root)
     options = ["--etcd-binary=missing", *([f"--request-out={request}"] if by_file else [])]
@@ -77,16 +70,11 @@ def test_join_without_etcd_writes_nothing_and_keeps_the_token(
 def test_a_user_token_does_not_replace_credentials_of_another_federation(fleet: Fleet) -> None:
     staging, credentials = Controller(fleet, "staging", None), fleet.credentials_of("staging")
     init(staging, staging.directory / "offline")
-    staging.run(
-        "issue-user", ADMIN, "--config", staging.directory / "global.toml", "--out", credentials
-    )
+    staging.run("issue-user", ADMIN, "--config", staging.directory / "global.toml", "--out", credentials)
     identity = (credentials / "identity.pem").read_bytes()
     join = ("auth", "join", fleet.root.create_token("--user", ADMIN))
 
-    assert (
-        "already exists with different credentials"
-        in fleet.ctl("--context", "staging", *join, code=2).err
-    )
+    assert "already exists with different credentials" in fleet.ctl("--context", "staging", *join, code=2).err
 
     assert (credentials / "identity.pem").read_bytes() == identity
     fleet.ctl("--context", ADMIN, *join)
@@ -118,9 +106,7 @@ def test_only_the_same_host_can_repeat_an_interrupted_join(fleet: Fleet, tmp_pat
     assert "zone.toml is left over from a previous installation" in zone.install(*join, code=1).err
 
 
-def test_a_repeated_node_join_keeps_existing_settings_and_installs_pins(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_a_repeated_node_join_keeps_existing_settings_and_installs_pins(fleet: Fleet, tmp_path: Path) -> None:
     settings, owner_pins = tmp_path / "node.toml", tmp_path / "pins.toml"
     settings.write_text("[telemetry]\nsampling_ratio = 0.5\n")
     owner_pins.write_text(pins(Signer("build").pinned("*")))

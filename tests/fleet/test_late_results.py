@@ -50,9 +50,7 @@ def test_a_result_after_a_restart_reaches_every_level_and_a_waiting_user(
     zone = fleet.add_controller("zone")
     fleet.add_node("edge-1", zone, relay=fleet.add_relay("relay-1", zone) if has_relay else None)
 
-    with fleet.meanwhile(
-        zone.restart, lambda: assert_outcome("indeterminate", zone, fleet.root), slow.finish.set
-    ):
+    with fleet.meanwhile(zone.restart, lambda: assert_outcome("indeterminate", zone, fleet.root), slow.finish.set):
         output = fleet.root.ctl(PING, "--wait").out
 
     assert "late result" in output
@@ -60,9 +58,7 @@ def test_a_result_after_a_restart_reaches_every_level_and_a_waiting_user(
     assert slow.runs == 1
 
 
-def test_a_watch_waits_for_a_late_result_only_until_the_command_expires(
-    fleet: Fleet, slow: SlowCommands
-) -> None:
+def test_a_watch_waits_for_a_late_result_only_until_the_command_expires(fleet: Fleet, slow: SlowCommands) -> None:
     fleet.add_node("edge-1")
     name = fleet.root.ctl(PING, "--ttl=20s", "-o", "json").json["command"]["name"]
     fleet.advance(seconds=1)

@@ -5,10 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import (
-    lifecycle_pb2,
-    node_pb2,
-)
+from souverix.v1 import lifecycle_pb2, node_pb2
 from tests.fleet.fleet import Controller, Fleet
 
 

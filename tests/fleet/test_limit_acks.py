@@ -73,15 +73,7 @@ def move_site(fleet: Fleet, zone: Controller) -> None:
 
 
 @pytest.mark.parametrize(
-    "disrupt",
-    [
-        restore_zone,
-        restore_root,
-        transfer_authority,
-        edit_concurrently,
-        delete_policy_and_domain,
-        move_site,
-    ],
+    "disrupt", [restore_zone, restore_root, transfer_authority, edit_concurrently, delete_policy_and_domain, move_site]
 )
 def test_acknowledgements_converge(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, disrupt: Callable[[Fleet, Controller], None]
@@ -130,9 +122,7 @@ def test_a_removed_domain_gets_no_acknowledgement(
     assert domains == ["region"]
 
 
-def test_a_pruned_acknowledgement_does_not_hide_history(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_pruned_acknowledgement_does_not_hide_history(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root = fleet.root
     fleet.add_controller("zone")
     limit_load(root, 5)

@@ -30,9 +30,7 @@ def test_a_voided_transfer_does_not_hide_the_writes_of_an_honest_zone(fleet: Fle
     fleet.advance(seconds=SETTLE_S)
     create_policy(zone, "zone/after", durable_at="global")
 
-    assert [sorted(policies(each, "zone")) for each in (root, region, zone)] == [
-        ["after", "before"]
-    ] * 3
+    assert [sorted(policies(each, "zone")) for each in (root, region, zone)] == [["after", "before"]] * 3
 
 
 def test_bundles_return_root_events_that_only_a_grandchild_has(fleet: Fleet) -> None:
@@ -77,9 +75,7 @@ def test_a_node_survives_a_restore_that_recovers_half_of_its_move(fleet: Fleet) 
     assert target.node_ids() == ["n-0"]
 
 
-@pytest.mark.parametrize(
-    ("origin", "remedy"), [("sibling", "repeat the move"), ("parent", "join the old domain")]
-)
+@pytest.mark.parametrize(("origin", "remedy"), [("sibling", "repeat the move"), ("parent", "join the old domain")])
 def test_an_agent_that_followed_a_wholly_lost_move_is_reported_and_recovers(
     fleet: Fleet, origin: str, remedy: str
 ) -> None:
@@ -91,13 +87,9 @@ def test_an_agent_that_followed_a_wholly_lost_move_is_reported_and_recovers(
     def join(controller: Controller) -> None:
         node.stop()
         node.upstream = controller
-        node.configure(
-            {"controllers": [controller.address], "enrollment": [controller.enrollment_address]}
-        )
+        node.configure({"controllers": [controller.address], "enrollment": [controller.enrollment_address]})
         files = ("--config", node.settings_file, "--state-dir", node.data_dir)
-        run_command(
-            souverix_node, ("join", controller.create_token("--node", "n1"), "--replace", *files)
-        )
+        run_command(souverix_node, ("join", controller.create_token("--node", "n1"), "--replace", *files))
         node.start()
         fleet.advance(seconds=10)
 
@@ -152,18 +144,13 @@ def test_a_site_asks_for_a_full_bundle_after_losing_acknowledged_events(fleet: F
     assert not site.attention("BUNDLE_INCOMPLETE")
 
 
-def test_a_move_that_stalls_is_reported_until_it_is_cancelled(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_move_that_stalls_is_reported_until_it_is_cancelled(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.features.attention.probes.moves.FINISH_WITHIN_MS", 10_000)
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     fleet.add_controller("zone", region)
     root.restore(root.back_up())  # In recovery mode, the root accepts no new child.
     fleet.advance(seconds=30)
-    root.ctl(
-        "federation move zone --new-parent global --as moved --wait-timeout=1s",
-        code=ExitCode.TIMEOUT,
-    )
+    root.ctl("federation move zone --new-parent global --as moved --wait-timeout=1s", code=ExitCode.TIMEOUT)
     fleet.advance(seconds=15)
 
     [item] = root.attention("MOVE_STALLED")

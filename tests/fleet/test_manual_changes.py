@@ -84,11 +84,7 @@ class Case(NamedTuple):
 
 LABELS = "labels: {a: VALUE}"
 CASES = {
-    "domain": Case(
-        "site",
-        "spec: {parent: global, displayName: VALUE}",
-        "set domain site --display-name second",
-    ),
+    "domain": Case("site", "spec: {parent: global, displayName: VALUE}", "set domain site --display-name second"),
     "supplyPolicy": Case(
         "global",
         "spec: {severityLimit: VULNERABILITY_SEVERITY_VALUE}",
@@ -130,8 +126,7 @@ CASES = {
 def test_a_manual_change_is_kept_until_it_is_committed(fleet: Fleet, kind: str) -> None:
     case, ctl = CASES[kind], fleet.root.ctl
     first, second, third = (
-        {kind: {"name": case.name} | yaml.safe_load(case.content.replace("VALUE", value))}
-        for value in case.values
+        {kind: {"name": case.name} | yaml.safe_load(case.content.replace("VALUE", value))} for value in case.values
     )
     ctl("create node n1")
     ctl("create node n2")
@@ -234,11 +229,7 @@ def test_a_rotated_secret_is_kept_until_its_ciphertext_is_committed(fleet: Fleet
     root.ctl("set policy global/sip --secret app:password=-", stdin="fresh")
     assert "copying encrypted secrets from" in apply(fleet, stale, code=KEPT).err
     apply(fleet, policy(**configuration_of(root)))
-    assert (
-        not root.ctl("get policy global/sip -o json")
-        .json["policy"]["applyStatus"]
-        .get("manualChanges")
-    )
+    assert not root.ctl("get policy global/sip -o json").json["policy"]["applyStatus"].get("manualChanges")
 
 
 @pytest.mark.parametrize("strategy", ["master-wins", "last-write-wins"])
@@ -264,9 +255,7 @@ def test_a_manual_change_survives_a_conflict_and_its_merge(fleet: Fleet, strateg
 
 
 @pytest.mark.parametrize("edit", ["set policy {} --config app:port=9", "delete policy {}"])
-def test_a_manual_change_after_the_comparison_is_kept(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, edit: str
-) -> None:
+def test_a_manual_change_after_the_comparison_is_kept(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, edit: str) -> None:
     """`apply` runs with the plan of an earlier `diff`, as if the change was made between its check and its write."""
     file = fleet.directory / "other.yaml"
     file.write_text(yaml.safe_dump(policy(port=1)))

@@ -34,9 +34,7 @@ def configure(fleet: Fleet, zone: Controller, generation: int) -> str:
     ):
         key = new_tls_key()
         path.mkdir(exist_ok=True)
-        write_identity(
-            path, to_pem(key), (ca.issue(key.public_key(), kind, name, now), *ca.intermediates)
-        )
+        write_identity(path, to_pem(key), (ca.issue(key.public_key(), kind, name, now), *ca.intermediates))
         write_roots(path, ca.certificates[-1:])
     (directory / "ca.pem").write_bytes(certificates_to_pem([certificate]))
     public_key = zone.run("keygen", "--out", directory / "signing.pem").out.strip()
@@ -59,9 +57,7 @@ def configure(fleet: Fleet, zone: Controller, generation: int) -> str:
 
 
 @pytest.mark.parametrize("is_air_gapped", [False, True])
-def test_a_zone_with_a_custom_id_and_an_offline_ca_is_replaced(
-    fleet: Fleet, is_air_gapped: bool
-) -> None:
+def test_a_zone_with_a_custom_id_and_an_offline_ca_is_replaced(fleet: Fleet, is_air_gapped: bool) -> None:
     root, zone = fleet.root, Controller(fleet, "zone", fleet.root)
     zone.id, zone.admin = "cabinet-7", "zoe"
     root.ctl(configure(fleet, zone, generation=0))
@@ -71,9 +67,7 @@ def test_a_zone_with_a_custom_id_and_an_offline_ca_is_replaced(
     fleet.advance(seconds=3)
     destroy(zone)
     root.ctl("federation revoke-controller cabinet-7 --reason stolen")
-    assert (
-        "--generation" in root.ctl(configure(fleet, zone, generation=0), "--replace", code=None).err
-    )
+    assert "--generation" in root.ctl(configure(fleet, zone, generation=0), "--replace", code=None).err
     destroy(zone)
 
     register = configure(fleet, zone, generation=int(time.time()))

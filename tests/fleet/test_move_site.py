@@ -58,10 +58,7 @@ def zone(fleet: Fleet) -> Controller:
 def copied_move(root: Controller) -> Iterator[None]:
     """Moves the zone under the root, but keeps its controller from becoming the successor."""
     with mock.patch.object(SuccessorSwitch, "_process_moves", side_effect=OSError("disk full")):
-        root.ctl(
-            "federation move zone --new-parent global --as moved --yes --wait-timeout=5s",
-            code=ExitCode.TIMEOUT,
-        )
+        root.ctl("federation move zone --new-parent global --as moved --yes --wait-timeout=5s", code=ExitCode.TIMEOUT)
         assert "COPIED" in root.ctl("get move zone").out
         yield
 
@@ -71,9 +68,7 @@ def take_next_step(at: Controller, *options: str) -> str:
     return at.ctl(item.next_step.removeprefix("souverixctl "), *options).out
 
 
-def test_a_restored_coordinator_creates_the_lost_successor_again(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_restored_coordinator_creates_the_lost_successor_again(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     backup = root.back_up()
     with copied_move(root):

@@ -23,25 +23,12 @@ def zone(fleet: Fleet) -> Controller:
 
 
 def has_card(zone: Controller, node: str) -> bool:
-    return (
-        "card"
-        in zone.node(node).effective_desired_state.desired_state.components["app"].configuration
-    )
+    return "card" in zone.node(node).effective_desired_state.desired_state.components["app"].configuration
 
 
-def enroll(
-    fleet: Fleet, zone: Controller, node: str, token: str, *options: str, code: int = 0
-) -> Output:
+def enroll(fleet: Fleet, zone: Controller, node: str, token: str, *options: str, code: int = 0) -> Output:
     """Requests a certificate once, without starting an agent."""
-    arguments = (
-        "--node",
-        node,
-        "--token",
-        token,
-        "--tls",
-        fleet.directory / f"{node}-tls",
-        *options,
-    )
+    arguments = ("--node", node, "--token", token, "--tls", fleet.directory / f"{node}-tls", *options)
     command = ("enroll", "--controller", zone.enrollment_address, "--wait", 0, *arguments)
     return run_command(souverix_node, command, code)
 
@@ -77,17 +64,13 @@ def test_enrolling_again_does_not_change_attributes(fleet: Fleet, zone: Controll
     assert "already exists" in zone.ctl("create token --node till --tag payments", code=None).err
 
 
-@pytest.mark.parametrize(
-    "options", ["--kind relay", "--relay --kind edge", "--user bob --tag a", "--tag ''"]
-)
+@pytest.mark.parametrize("options", ["--kind relay", "--relay --kind edge", "--user bob --tag a", "--tag ''"])
 def test_invalid_token_attributes_are_rejected(fleet: Fleet, options: str) -> None:
     assert "node_spec" in fleet.root.ctl(f"create token {options}", code=None).err
 
 
 @pytest.mark.parametrize("command", ["token zone --tag {tag}", "endorsement-keys zone -f {file}"])
-def test_tokens_and_lists_are_authorized_like_creating_the_node(
-    fleet: Fleet, zone: Controller, command: str
-) -> None:
+def test_tokens_and_lists_are_authorized_like_creating_the_node(fleet: Fleet, zone: Controller, command: str) -> None:
     bob = fleet.add_user("bob", "domain-admin", "zone")
 
     def create(at: Controller, tag: str) -> Output:
@@ -117,17 +100,13 @@ def test_machine_cannot_claim_a_declared_node_name(fleet: Fleet, zone: Controlle
     assert "is already in use" in enroll(fleet, zone, "till", zone.create_token(), code=2).err
 
 
-def test_machine_cannot_squat_on_a_name_that_is_declared_later(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_machine_cannot_squat_on_a_name_that_is_declared_later(fleet: Fleet, zone: Controller) -> None:
     enroll(fleet, zone, "till", zone.create_token())
     with rejected(grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS"):
         zone.api.CreateNode(node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]}))
 
 
-def test_approved_machine_cannot_claim_a_name_that_is_declared_later(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_approved_machine_cannot_claim_a_name_that_is_declared_later(fleet: Fleet, zone: Controller) -> None:
     token = zone.create_token("--needs-approval")
     enroll(fleet, zone, "till", token, code=1)
     zone.ctl("pki approve zone/till --reason seen")
@@ -135,9 +114,7 @@ def test_approved_machine_cannot_claim_a_name_that_is_declared_later(
     assert "is already in use" in enroll(fleet, zone, "till", token, code=2).err
 
 
-def test_closed_enrollment_requires_approval_unless_the_token_specifies_a_node(
-    fleet: Fleet,
-) -> None:
+def test_closed_enrollment_requires_approval_unless_the_token_specifies_a_node(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone", settings={"agents.enrollment": "known"})
     enroll(fleet, zone, "named", zone.create_token("--node=named"))
     token = zone.create_token("--tag=kiosk")
@@ -149,19 +126,14 @@ def test_closed_enrollment_requires_approval_unless_the_token_specifies_a_node(
     assert zone.node("unnamed").spec.tags == ["kiosk"]
 
 
-def test_a_disconnected_zone_without_autonomy_postpones_new_nodes(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_disconnected_zone_without_autonomy_postpones_new_nodes(fleet: Fleet, zone: Controller) -> None:
     fleet.root.ctl("set authority zone --autonomy none --reason test")
     fleet.advance(seconds=JOIN_TIME_S)
     fleet.partition(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert "does not have the autonomy" in zone.ctl("create token --tag kiosk", code=None).err
     token = zone.create_token()
-    assert (
-        "is not allowed to create nodes while disconnected"
-        in enroll(fleet, zone, "till", token, code=1).err
-    )
+    assert "is not allowed to create nodes while disconnected" in enroll(fleet, zone, "till", token, code=1).err
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)

@@ -151,9 +151,7 @@ def test_pruned_write_of_a_former_writer_does_not_hide_later_history(fleet: Flee
         root.ctl(f"set node n1 --zone z{number}")
     read_from_log = HistoryReader._read  # noqa: SLF001
 
-    async def read_unless_pruned(
-        reader: HistoryReader, offset: int, stream: StreamId, sequence: int
-    ) -> bytes:
+    async def read_unless_pruned(reader: HistoryReader, offset: int, stream: StreamId, sequence: int) -> bytes:
         event = await read_from_log(reader, offset, stream, sequence)
         return b"" if stream.origin.controller == zone.id and b"first" in event else event
 

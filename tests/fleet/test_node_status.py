@@ -64,9 +64,7 @@ class Site:
     def __init__(self, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
         self.fleet, self.root, self._telemetry = fleet, fleet.root, RecordingTelemetry()
         self.health = node_pb2.RUNTIME_HEALTH_OK
-        monkeypatch.setattr(
-            Hardware, "runtime", lambda _: node_pb2.RuntimeState(health=self.health)
-        )
+        monkeypatch.setattr(Hardware, "runtime", lambda _: node_pb2.RuntimeState(health=self.health))
         with monkeypatch.context() as patch:
             patch.setattr("controller.app.start_telemetry", lambda _: self._telemetry)
             self.root.restart()
@@ -123,9 +121,7 @@ class Site:
             yield f"summary {node_filter}", Status(*states)
 
     def read_summary(self, domain: str = "zone", node_filter: str = "") -> domain_pb2.DomainSummary:
-        request = domain_pb2.ListDomainsRequest(
-            domain=domain, view="DOMAIN_VIEW_SUMMARY", node_filter=node_filter
-        )
+        request = domain_pb2.ListDomainsRequest(domain=domain, view="DOMAIN_VIEW_SUMMARY", node_filter=node_filter)
         summary: domain_pb2.DomainSummary = self.root.api.ListDomains(request).domains[0].summary
         return summary
 
@@ -191,13 +187,8 @@ def test_a_node_is_last_known_between_scheduled_connections(fleet: Fleet, site: 
     assert re.match("SAFE .* last scheduled connection", site.root.ctl("get advice global/sip").out)
 
 
-def test_export_catches_up_with_a_partition_that_starts_or_ends_while_it_is_stopped(
-    fleet: Fleet, site: Site
-) -> None:
-    for change, shown, counted in (
-        (fleet.partition, LAST_KNOWN_GOOD, UNKNOWN),
-        (fleet.heal, GOOD, GOOD),
-    ):
+def test_export_catches_up_with_a_partition_that_starts_or_ends_while_it_is_stopped(fleet: Fleet, site: Site) -> None:
+    for change, shown, counted in ((fleet.partition, LAST_KNOWN_GOOD, UNKNOWN), (fleet.heal, GOOD, GOOD)):
         site.exporter.stop()
         change(site.zone)
         fleet.advance(seconds=OUTAGE_S)

@@ -14,9 +14,7 @@ def set_audience(fleet: Fleet, audience: str, *controllers: Controller) -> None:
     oidc = {"name": PROVIDER, "issuer": ISSUER, "audience": audience, "jwks": str(keys)}
     for controller in controllers:
         controller.stop()
-        controller.configure(
-            {"listen.user_address": f"{LOOPBACK}:{next(PORTS)}", "access.oidc": oidc}
-        )
+        controller.configure({"listen.user_address": f"{LOOPBACK}:{next(PORTS)}", "access.oidc": oidc})
         controller.start()
     fleet.advance(seconds=RECONNECT_TIME_S + 30)
 

@@ -31,9 +31,7 @@ def load_after_writes(fleet: Fleet, region: SimulatedRegion) -> tuple[Counter[st
     return lines, page.text
 
 
-def test_healthy_zones_add_little_work_and_no_markup(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_healthy_zones_add_little_work_and_no_markup(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("souverix.console.navigation.MAX_LISTED_DOMAINS", 10)
     (region,) = add_regions(fleet, regions=1, zones=HEALTHY_ZONES.start)
     fleet.root.ctl("create policy global/logs --config gateway:log=info --max-unavailable 1 --yes")

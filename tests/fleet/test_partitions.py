@@ -5,11 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from souverix.v1 import (
-    conflict_pb2,
-    domain_pb2,
-    policy_pb2,
-)
+from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import (
@@ -50,10 +46,7 @@ def test_conflicting_writes_converge_and_the_losing_value_can_be_restored(fleet:
     restore = conflict_pb2.RestoreConflictValueRequest(
         name=conflict.name, controller=loser.controller, sequence=loser.sequence
     )
-    assert (
-        zone.api.RestoreConflictValue(restore).conflict.state
-        == conflict_pb2.CONFLICT_STATE_RESOLVED
-    )
+    assert zone.api.RestoreConflictValue(restore).conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
     fleet.advance(seconds=3)
     assert policies(root, "zone") == policies(zone, "zone") == {"sip": "by-zone"}
     assert not open_conflicts(root)
@@ -105,18 +98,14 @@ def test_lag_grows_during_a_partition_and_its_history_survives_a_restart(fleet: 
     root, zone = fleet.root, fleet.add_controller("zone")
 
     def current_lag() -> Any:
-        request = domain_pb2.GetDomainRequest(
-            name="domains/zone", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-        )
+        request = domain_pb2.GetDomainRequest(name="domains/zone", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
         domain = root.api.GetDomain(request).domain
         assert domain.HasField("lag")
         return domain.lag
 
     def peak_lag() -> tuple[int, int]:
         points = root.api.GetDomainLag(domain_pb2.GetDomainLagRequest(domain="zone")).points
-        return max(point.behind.seconds for point in points), max(
-            point.waiting_events for point in points
-        )
+        return max(point.behind.seconds for point in points), max(point.waiting_events for point in points)
 
     fleet.advance(seconds=10)
     fleet.partition(zone)
@@ -160,18 +149,13 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
     justification = ("--reason", "odd traffic", "--exit-condition", "checked")
     zone.ctl("set lifecycle edge-1 quarantine", *justification)
     root.ctl("create policy global/base --version app=3.0")
-    assert (
-        "zone-control and its downstream controllers: none known"
-        in root.ctl("describe outage zone").out
-    )
+    assert "zone-control and its downstream controllers: none known" in root.ctl("describe outage zone").out
     page = "/domains/zone/outages"
     assert "Incomplete: the outage is ongoing" in text_of(console_page(fleet, page))
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S + 10)
-    assert (
-        "odd traffic" in text_of(console_page(fleet, page)).partition("quarantine node edge-1")[2]
-    )
+    assert "odd traffic" in text_of(console_page(fleet, page)).partition("quarantine node edge-1")[2]
     assert "no outage found for zone" in text_of(console_page(fleet, f"{page}?by=1"))
 
     for controller in (root, zone):

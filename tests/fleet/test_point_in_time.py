@@ -10,11 +10,7 @@ import pytest
 
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
-from tests.fleet.replication import (
-    create_nodes,
-    create_policy,
-    update_policy,
-)
+from tests.fleet.replication import create_nodes, create_policy, update_policy
 from tests.process.console.consoles import text_of
 
 

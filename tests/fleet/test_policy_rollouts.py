@@ -24,10 +24,7 @@ class Repository:
         self.file = fleet.directory / "fleet.yaml"
 
     def commit(self, configuration: dict[str, Any], name: str = "sip", **spec: Any) -> None:
-        spec = {
-            "components": {"app": {"configuration": configuration}},
-            "strategy": STRATEGY,
-        } | spec
+        spec = {"components": {"app": {"configuration": configuration}}, "strategy": STRATEGY} | spec
         policy = {"policy": {"name": f"global/{name}", "spec": spec}}
         self.file.write_text(yaml.safe_dump_all([{"owner": "voice"}, policy]))
 
@@ -49,9 +46,7 @@ class Repository:
         assert "COMPLETED" in self.ctl(f"rollout status global/{name}").out
 
     def revisions(self) -> list[str]:
-        return [
-            each["id"] for each in self.ctl("rollout history global/sip -o json").json["revisions"]
-        ]
+        return [each["id"] for each in self.ctl("rollout history global/sip -o json").json["revisions"]]
 
 
 @pytest.fixture
@@ -99,9 +94,7 @@ def test_a_late_node_and_the_export_have_the_rotated_password(
     assert repository.diff(ExitCode.OK) == ""
 
 
-def test_diff_plans_the_revert_of_a_manual_change(
-    repository: Repository, nodes: list[Host]
-) -> None:
+def test_diff_plans_the_revert_of_a_manual_change(repository: Repository, nodes: list[Host]) -> None:
     changed = repository.ctl("set policy global/sip --config app:expires=300")
     assert "this policy is managed by files owned by voice" in changed.err
     assert "COMPLETED" in repository.ctl("rollout status global/sip --watch").out
@@ -117,18 +110,13 @@ def test_diff_plans_the_revert_of_a_manual_change(
         "      wave 2: 1 node",
     ]
     assert "plan: updates 2 nodes" in repository.ctl("rollout undo global/sip --dry-run").out
-    assert (
-        "this policy is managed by files owned by voice"
-        in repository.ctl("rollout undo global/sip").err
-    )
+    assert "this policy is managed by files owned by voice" in repository.ctl("rollout undo global/sip").err
     repository.await_completion()
     assert expiries(nodes) == [600, 600]
     assert repository.diff(ExitCode.OK) == ""
 
 
-def test_a_revert_removes_the_fields_that_the_commit_added(
-    repository: Repository, nodes: list[Host]
-) -> None:
+def test_a_revert_removes_the_fields_that_the_commit_added(repository: Repository, nodes: list[Host]) -> None:
     repository.commit({"expires": 600, "debug": True}, enforced=True)
     repository.roll_out()
     assert config_of(nodes[1])["debug"]
@@ -166,9 +154,7 @@ def test_a_percentage_that_selects_no_node_still_has_a_canary(
     repository.await_completion()
 
 
-def test_apply_does_not_restart_an_aborted_rollout(
-    fleet: Fleet, repository: Repository, nodes: list[Host]
-) -> None:
+def test_apply_does_not_restart_an_aborted_rollout(fleet: Fleet, repository: Repository, nodes: list[Host]) -> None:
     repository.commit({"expires": 300})
     repository.apply()
     fleet.advance(seconds=5)
@@ -202,9 +188,7 @@ def test_nodes_are_listed_as_out_of_date_after_an_abort(repository: Repository) 
     assert repository.ctl("get nodes").out.count("OUT_OF_DATE") == 2
 
 
-def test_the_plan_of_a_rename_lists_only_different_values_as_overridden(
-    repository: Repository,
-) -> None:
+def test_the_plan_of_a_rename_lists_only_different_values_as_overridden(repository: Repository) -> None:
     repository.commit({"expires": 600, "port": 1}, priority=1)
     repository.roll_out()
     repository.commit({"expires": 600, "port": 2}, "registrar")
@@ -231,9 +215,7 @@ def test_an_export_with_an_undeclared_component_in_its_order_applies(fleet: Flee
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_a_prune_waits_for_a_policy_that_is_dropping_the_component(
-    fleet: Fleet, is_deleted: bool
-) -> None:
+def test_a_prune_waits_for_a_policy_that_is_dropping_the_component(fleet: Fleet, is_deleted: bool) -> None:
     repository, ctl = Repository(fleet), fleet.root.ctl
     ctl("create policy global/old --config db:port=1")
     ctl("set policy global/old --config app:expires=1")
@@ -267,8 +249,7 @@ def test_a_prune_waits_for_a_pending_edit_that_drops_the_component(fleet: Fleet)
 
 
 @pytest.mark.parametrize(
-    ("name", "spec"),
-    [("trial", {}), ("hotfix", {"priority": 1}), ("hotfix", {"priority": -1, "enforced": True})],
+    ("name", "spec"), [("trial", {}), ("hotfix", {"priority": 1}), ("hotfix", {"priority": -1, "enforced": True})]
 )
 def test_pruning_two_policies_does_not_activate_the_lower_priority_policy(
     repository: Repository, nodes: list[Host], name: str, spec: dict[str, Any]
@@ -334,9 +315,7 @@ def test_zone_applies_the_failure_action_without_its_master_of_record(fleet: Fle
     assert "PAUSED" in root.ctl("get rollouts").out
 
 
-def test_diff_warns_that_removing_the_strategy_releases_an_aborted_revision(
-    repository: Repository,
-) -> None:
+def test_diff_warns_that_removing_the_strategy_releases_an_aborted_revision(repository: Repository) -> None:
     repository.commit({"expires": 300})
     repository.apply()
     repository.ctl("rollout abort global/sip")
@@ -387,9 +366,7 @@ def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(
     assert repository.diff(ExitCode.OK) == ""
 
 
-def test_deleting_a_policy_leaves_its_component_unchanged(
-    repository: Repository, nodes: list[Host]
-) -> None:
+def test_deleting_a_policy_leaves_its_component_unchanged(repository: Repository, nodes: list[Host]) -> None:
     repository.commit({"expires": 300, "realm": "voice"})
     repository.roll_out()
     before = write_times(nodes)
@@ -412,9 +389,7 @@ def test_an_invalid_policy_is_rejected_before_anything_changes(fleet: Fleet) -> 
 def test_a_viewer_gets_the_plan(fleet: Fleet, repository: Repository) -> None:
     repository.commit({"expires": 300})
     viewer = fleet.add_user("vera", "viewer")
-    shown = repository.ctl(
-        "diff --thorough -f", repository.file, user=viewer, code=ExitCode.DIFFERENT
-    )
+    shown = repository.ctl("diff --thorough -f", repository.file, user=viewer, code=ExitCode.DIFFERENT)
     assert "plan: updates 2 nodes" in shown.out
 
 

@@ -7,11 +7,7 @@ from datetime import UTC, datetime
 import grpc
 import pytest
 
-from souverix.v1 import (
-    domain_pb2,
-    history_pb2,
-    node_pb2,
-)
+from souverix.v1 import domain_pb2, history_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
 from tests.fleet.fleet import Fleet
 
@@ -35,11 +31,7 @@ def test_the_root_filters_and_counts_the_nodes_of_a_zone(fleet: Fleet) -> None:
     assert (parent.id, child.id) == ("global", "zone")
     assert (parent.summary.node_count, parent.summary.subtree_node_count) == (0, 2)
     [count] = child.summary.modes
-    assert (count.mode, count.node_count, child.summary.node_count) == (
-        CONNECTIVITY_MODE_LIVE,
-        2,
-        2,
-    )
+    assert (count.mode, count.node_count, child.summary.node_count) == (CONNECTIVITY_MODE_LIVE, 2, 2)
     assert child.summary.HasField("oldest_report_time")
 
 
@@ -55,9 +47,7 @@ def test_past_values_are_readable_and_current_ones_are_explained(fleet: Fleet) -
     assert (past.spec, past.etag, past.authority) == (before.spec, before.etag, before.authority)
     assert zone.node_ids("zone = north") == ["edge-1"]
     assert zone.node_ids("zone = north", as_of_time=then) == []
-    summary = domain_pb2.GetDomainRequest(
-        name="domains/zone", as_of_time=then, view=domain_pb2.DOMAIN_VIEW_SUMMARY
-    )
+    summary = domain_pb2.GetDomainRequest(name="domains/zone", as_of_time=then, view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     [count] = zone.api.GetDomain(summary).domain.summary.modes
     assert (count.mode, count.node_count) == (CONNECTIVITY_MODE_LIVE, 1)
 

@@ -30,9 +30,7 @@ def is_recovering(controller: Controller) -> bool:
 
 
 def set_password(at: Controller, value: str, *, verb: str = "set", code: int = 0) -> Output:
-    return at.ctl(
-        f"{verb} policy {at.name}/base --secret app:password=- --yes", stdin=value, code=code
-    )
+    return at.ctl(f"{verb} policy {at.name}/base --secret app:password=- --yes", stdin=value, code=code)
 
 
 def password_on(node: Host) -> str:
@@ -56,9 +54,7 @@ def keys_of(monkeypatch: pytest.MonkeyPatch) -> Callable[[Controller], set[str]]
     written: list[tuple[str, str]] = []
     write = Proposal.write
 
-    def spy(
-        proposal: Proposal, domain: str, subject: str, aspect: Aspect, *args: Any, **options: Any
-    ) -> Any:
+    def spy(proposal: Proposal, domain: str, subject: str, aspect: Aspect, *args: Any, **options: Any) -> Any:
         if aspect == WRAPPED_SECRET_KEY:
             written.append((domain, subject.removeprefix("secret-keys/")))
         return write(proposal, domain, subject, aspect, *args, **options)
@@ -68,9 +64,7 @@ def keys_of(monkeypatch: pytest.MonkeyPatch) -> Callable[[Controller], set[str]]
 
 
 @pytest.mark.parametrize("is_alone", [True, False], ids=["alone", "first"])
-@pytest.mark.parametrize(
-    "lockout", ["retire stolen --force --yes", "revoke-controller stolen-control"]
-)
+@pytest.mark.parametrize("lockout", ["retire stolen --force --yes", "revoke-controller stolen-control"])
 def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]], lockout: str, is_alone: bool
 ) -> None:
@@ -110,20 +104,14 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     assert keys_of(stolen) == {stolen_key} != {domain_key(root)}
     assert members(root) == {"honest": "TRUSTED", "stolen": "RETIRED"}
     entries = root.ctl("get audit --domain stolen -o json").json["entries"]
-    assert {each["record"]["action"] for each in entries if "planted" in str(each)} <= {
-        "events.voided"
-    }
+    assert {each["record"]["action"] for each in entries if "planted" in str(each)} <= {"events.voided"}
     assert "secret_key.published" in root.ctl("get audit --domain stolen -o json").out
 
 
 def test_key_recovered_after_a_mistaken_confirmation_is_not_wrapped_for_a_stolen_zone(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]]
 ) -> None:
-    root, honest, stolen = (
-        fleet.root,
-        fleet.add_controller("honest"),
-        fleet.add_controller("stolen"),
-    )
+    root, honest, stolen = (fleet.root, fleet.add_controller("honest"), fleet.add_controller("stolen"))
     set_password(root, "original", verb="create")
     fleet.advance(seconds=3)
     stolen_key, backup = domain_key(root), root.back_up()
@@ -195,14 +183,7 @@ def test_recovery_mode_is_visible_until_an_administrator_confirms(fleet: Fleet) 
     root, zone = fleet.root, fleet.add_controller("zone")
     operator = fleet.add_user("olga", "operator")
     zone_admin = fleet.add_user("zoe", "domain-admin", "zone")
-    zone.run(
-        "issue-user",
-        "alice",
-        "--config",
-        zone.settings_file,
-        "--out",
-        fleet.credentials_of("forged"),
-    )
+    zone.run("issue-user", "alice", "--config", zone.settings_file, "--out", fleet.credentials_of("forged"))
 
     advice = root.restore(root.back_up()).out
     assert "confirm-membership" in advice
@@ -211,9 +192,7 @@ def test_recovery_mode_is_visible_until_an_administrator_confirms(fleet: Fleet) 
     root.restart()
     fleet.advance(seconds=10)
     assert "recovery mode" in root.ctl("federation status").out
-    assert [item.resource for item in root.attention("RECOVERY_MODE")] == [
-        "controllers/global-control"
-    ]
+    assert [item.resource for item in root.attention("RECOVERY_MODE")] == ["controllers/global-control"]
     assert not zone.attention("RECOVERY_MODE")
     assert "is in recovery mode after a restore" in console_page(fleet, "/").text
 
@@ -222,13 +201,8 @@ def test_recovery_mode_is_visible_until_an_administrator_confirms(fleet: Fleet) 
         root.ctl(confirm, "--yes", user=user, code=ExitCode.DENIED)
         root.ctl(confirm, "--dry-run", "--exclude=guessed", user=user, code=ExitCode.DENIED)
     assert "--yes" in root.ctl(confirm, code=2).err
-    assert (
-        "at least one excluded controller" in root.confirm_membership("--void-writes", code=2).err
-    )
-    assert (
-        "controller zome not found"
-        in root.confirm_membership("--exclude=zone", "--exclude=zome", code=3).err
-    )
+    assert "at least one excluded controller" in root.confirm_membership("--void-writes", code=2).err
+    assert "controller zome not found" in root.confirm_membership("--exclude=zone", "--exclude=zome", code=3).err
     root.confirm_membership("--exclude=zone", "--dry-run")
     assert is_recovering(root)
     assert members(root) == {"zone": "TRUSTED"}
@@ -278,9 +252,7 @@ def test_the_preview_warns_of_children_that_have_not_returned_their_decisions(fl
     assert "have not completed a sync" not in root.confirm_membership().err
 
 
-def test_entering_and_leaving_recovery_mode_are_logged(
-    fleet: Fleet, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_entering_and_leaving_recovery_mode_are_logged(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "controller.features.peers.recovery")
     root = fleet.root
     fleet.add_controller("zone")
@@ -307,9 +279,7 @@ def test_a_confirmation_fails_if_a_member_has_appeared_since_the_preview(fleet: 
     assert members(root) == {"region": "RETIRED"}
 
 
-def test_existing_secrets_are_delivered_but_new_ones_are_rejected(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_existing_secrets_are_delivered_but_new_ones_are_rejected(fleet: Fleet, tmp_path: Path) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.ctl("set domain global --drift-correction correct")
     set_password(root, "original", verb="create")
@@ -338,9 +308,7 @@ def test_existing_secrets_are_delivered_but_new_ones_are_rejected(
     assert password_on(nodes[1]) == "later"
 
 
-def test_no_key_is_wrapped_until_the_confirmation(
-    fleet: Fleet, keys_of: Callable[[Controller], set[str]]
-) -> None:
+def test_no_key_is_wrapped_until_the_confirmation(fleet: Fleet, keys_of: Callable[[Controller], set[str]]) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     set_password(root, "original", verb="create")
     root.restore(root.back_up())
@@ -353,9 +321,7 @@ def test_no_key_is_wrapped_until_the_confirmation(
     assert keys_of(zone) == {domain_key(region), domain_key(root)}
 
 
-def test_old_tokens_stay_invalid_and_new_controllers_wait_for_the_confirmation(
-    fleet: Fleet,
-) -> None:
+def test_old_tokens_stay_invalid_and_new_controllers_wait_for_the_confirmation(fleet: Fleet) -> None:
     root, _ = fleet.root, fleet.add_controller("zone")
     in_backup, backup = root.create_token("--user", "bob"), root.back_up()
     refilled = root.create_token("--user", "carol")
@@ -438,9 +404,7 @@ def test_recovered_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> N
 
 
 @pytest.mark.parametrize("detector", ["witness", "peer"])
-def test_detected_disk_rollback_triggers_recovery_mode(
-    fleet: Fleet, tmp_path: Path, detector: str
-) -> None:
+def test_detected_disk_rollback_triggers_recovery_mode(fleet: Fleet, tmp_path: Path, detector: str) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.stop()
     snapshot = shutil.copytree(root.data_dir, tmp_path / "snapshot")
@@ -484,9 +448,7 @@ def test_a_region_catches_up_only_with_a_parent_that_is_not_recovering(fleet: Fl
     assert not root.attention("RECOVERY_MODE")
 
 
-def test_a_disconnected_region_without_autonomy_may_exclude_only_in_recovery_mode(
-    fleet: Fleet,
-) -> None:
+def test_a_disconnected_region_without_autonomy_may_exclude_only_in_recovery_mode(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     fleet.root.ctl("set authority region --autonomy none")
     fleet.add_controller("zone", region)
@@ -521,9 +483,7 @@ def test_only_a_bundle_that_acknowledges_the_restore_ends_recovery_mode(fleet: F
     root.ctl("bundle import", *delayed)
     fleet.advance(seconds=3)
     assert root.attention("RECOVERY_MODE")
-    rejected = root.ctl(
-        "create policy region/base --secret app:pin=- --yes", stdin="1", code=REJECTED
-    )
+    rejected = root.ctl("create policy region/base --secret app:pin=- --yes", stdin="1", code=REJECTED)
     assert "region-control is in recovery mode" in rejected.err
     root.send_bundle(region)
     fleet.advance(seconds=3)

@@ -28,9 +28,7 @@ def assert_never_down_together(first: Daemon, second: Daemon) -> None:
 
 
 def wait_for_version(sites: Sites, version: str, *daemons: Daemon) -> None:
-    sites.wait_until(
-        lambda: all(daemon.version == version and daemon.is_up for daemon in daemons), 300, 5
-    )
+    sites.wait_until(lambda: all(daemon.version == version and daemon.is_up for daemon in daemons), 300, 5)
 
 
 def stop(sites: Sites, daemon: Daemon) -> None:
@@ -205,9 +203,7 @@ def test_an_abort_rolls_back_one_member_at_a_time(sites: Sites) -> None:
     assert_never_down_together(*pair)
 
 
-def test_a_new_leader_knows_which_member_may_change(
-    sites: Sites, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_leader_knows_which_member_may_change(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     share_logs_between_replicas(monkeypatch)
     sites.fleet.root.restart()
     pair = add_grouped_pair(sites)
@@ -377,9 +373,7 @@ def test_a_postponed_change_is_withdrawn_if_the_partner_dies(sites: Sites, chang
     ],
     ids=["revision", "abort", "command", "override"],
 )
-def test_a_soaking_member_is_not_changed_again_while_its_partner_is_down(
-    sites: Sites, change: str
-) -> None:
+def test_a_soaking_member_is_not_changed_again_while_its_partner_is_down(sites: Sites, change: str) -> None:
     pair = add_grouped_pair(sites)
     sites.start(ONE)
     sites.push("2.0", ONE | {"soakTime": "90s"})
@@ -396,9 +390,7 @@ def test_a_soaking_member_is_not_changed_again_while_its_partner_is_down(
 
 
 @pytest.mark.parametrize("strategy", [TWO, None], ids=["staged", "unstaged"])
-def test_members_with_the_same_failed_component_take_turns(
-    sites: Sites, strategy: dict[str, object] | None
-) -> None:
+def test_members_with_the_same_failed_component_take_turns(sites: Sites, strategy: dict[str, object] | None) -> None:
     pair = add_grouped_pair(sites)
     sites.start(TWO)
     for daemon in pair:
@@ -414,9 +406,7 @@ def test_members_with_the_same_failed_component_take_turns(
     wait_for_version(sites, "3.0", pair[0])
 
 
-def test_a_drain_that_never_ends_raises_an_attention_item(
-    sites: Sites, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_drain_that_never_ends_raises_an_attention_item(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     probes = "controller.features.attention.probes"
     monkeypatch.setattr(f"{probes}.redundancy_groups.SLOW_CHANGE_MS", 90_000)
     pair, root = add_grouped_pair(sites), sites.fleet.root

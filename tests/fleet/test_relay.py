@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.v1 import (
-    node_pb2,
-)
+from souverix.v1 import node_pb2
 from tests.fleet.fleet import Fleet
 from tests.stored_reports import last_buffered_report, last_logged_report
 
@@ -13,14 +11,10 @@ def test_nodes_behind_a_relay_are_live_and_run_commands(fleet: Fleet) -> None:
     root, relay = fleet.root, fleet.add_relay("relay-1")
     fleet.add_node("edge-1", relay=relay)
     fleet.add_node("edge-2", relay=relay)
-    root.ctl(
-        "command apply-config relay-1 --config app:port=1"
-    )  # Makes the relay report its state.
+    root.ctl("command apply-config relay-1 --config app:port=1")  # Makes the relay report its state.
     fleet.advance(seconds=10)
 
-    relays = {
-        node: root.node(node).connectivity.link.relay for node in root.node_ids("mode = LIVE")
-    }
+    relays = {node: root.node(node).connectivity.link.relay for node in root.node_ids("mode = LIVE")}
     assert relays == {"edge-1": "relay-1", "edge-2": "relay-1", "relay-1": ""}
     assert root.node("relay-1").spec.kind == node_pb2.NODE_KIND_RELAY
     assert root.node("relay-1").actual_state.relay.nodes == 3

@@ -10,14 +10,7 @@ from souverix.node.main import main as souverix_node
 from souverix.v1 import controller_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import destroy, parent_of, rebuild, replacement_token
-from tests.fleet.replication import (
-    assert_log_verifies,
-    audit_entries,
-    create_policy,
-    only_peer,
-    policies,
-    stream_heads,
-)
+from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, only_peer, policies, stream_heads
 from tests.fleet.runtime import run_command
 from tests.process.secret_search import files_with
 
@@ -57,9 +50,7 @@ def test_a_rebuilt_zone_keeps_its_history_and_the_old_host_is_locked_out(fleet: 
     assert "BUNDLE_KEY_REVOKED" in old.send_bundle(root, code=2).err
 
 
-def test_replacement_requires_an_explicit_token_and_a_zone_that_is_not_retired(
-    fleet: Fleet,
-) -> None:
+def test_replacement_requires_an_explicit_token_and_a_zone_that_is_not_retired(fleet: Fleet) -> None:
     root = fleet.root
     ordinary = root.create_token("--child", "zone")
     replace = "create token global --child zone --replace --reason flood"

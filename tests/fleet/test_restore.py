@@ -10,9 +10,7 @@ import pytest
 
 from souverix.payloads.files import CHUNK_BYTES
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import (
-    command_pb2,
-)
+from souverix.v1 import command_pb2
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
     assert_log_verifies,
@@ -30,9 +28,7 @@ from tests.fleet.replication import (
 
 
 def delivery(at: Controller, command: Any) -> tuple[int, str]:
-    [only] = at.api.ListDeliveries(
-        command_pb2.ListDeliveriesRequest(name=command["name"])
-    ).deliveries
+    [only] = at.api.ListDeliveries(command_pb2.ListDeliveriesRequest(name=command["name"])).deliveries
     return only.state, only.reason
 
 
@@ -64,11 +60,7 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
 
     # One incarnation ends when the restore is detected, and another when the diverged history is abandoned.
     assert count_incarnations(restored) == 3
-    assert (
-        policies(restored, domain)
-        == policies(peer, domain)
-        == forgotten | {"sip": "v3", "new": "v1"}
-    )
+    assert policies(restored, domain) == policies(peer, domain) == forgotten | {"sip": "v3", "new": "v1"}
     [conflict] = open_conflicts(restored)
     assert {write.value["version"] for write in conflict.values} == {"v2", "v3"}
     assert audit_entries(restored, "log.rolled_back", domain)
@@ -78,9 +70,7 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
     assert_converged(restored, peer, domain)
 
 
-def test_a_zone_with_an_empty_log_recovers_its_writes_and_command_results(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_a_zone_with_an_empty_log_recovers_its_writes_and_command_results(fleet: Fleet, tmp_path: Path) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     node = fleet.add_node("edge-1", zone)
     create_policy(zone, "zone/sip")
@@ -163,9 +153,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
     assert policies(zone, "zone").keys() >= backed_up
     zone.ctl("get blob", blob.digest, "--out", tmp_path / "blob")
     assert sha256_digest((tmp_path / "blob").read_bytes()) == blob.digest
-    status = zone.ctl("get payload", sha256_digest(payload.read_bytes()), "-o", "json").json[
-        "payload"
-    ]
+    status = zone.ctl("get payload", sha256_digest(payload.read_bytes()), "-o", "json").json["payload"]
     assert (status["state"], status["uploaded"]) == ("PAYLOAD_STATE_PRESENT", True)
     create_policy(zone, "zone/after-restore")
 
@@ -182,10 +170,7 @@ def test_corrupt_backup_or_wrong_key_changes_nothing(fleet: Fleet, tmp_path: Pat
     key, wrong_key = tmp_path / "key.txt", tmp_path / "wrong-key.txt"
     public_key = fleet.ctl("backup", "new-key", key).out.strip()
     fleet.ctl("backup", "new-key", wrong_key)
-    assert (
-        "--key-file"
-        in fleet.root.ctl("backup create --out", backup, "--encrypt-to", public_key).err
-    )
+    assert "--key-file" in fleet.root.ctl("backup create --out", backup, "--encrypt-to", public_key).err
     assert "--key-file" in fleet.ctl("backup", "verify", backup, code=2).err
     intact = backup.read_bytes()
     damaged = bytearray(intact)
@@ -212,9 +197,7 @@ def test_a_backup_of_another_controller_is_rejected(fleet: Fleet, tmp_path: Path
     assert "use a matching backup" in root.run("restore", backup, *options, code=1).err
 
 
-def test_outage_recovered_from_a_peer_does_not_mark_a_healthy_link_as_down(
-    fleet: Fleet,
-) -> None:
+def test_outage_recovered_from_a_peer_does_not_mark_a_healthy_link_as_down(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone, node = fleet.add_controller("zone", region), fleet.add_node("edge-1", region)
     backup = region.back_up()

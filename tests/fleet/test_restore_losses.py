@@ -65,9 +65,7 @@ def missing_digests(at: Controller) -> set[str]:
     return {each["digest"] for each in artifact(at).get("missingContent", ())}
 
 
-def test_writes_recovered_without_audit_entries_are_listed(
-    fleet: Fleet, zone: Controller, tmp_path: Path
-) -> None:
+def test_writes_recovered_without_audit_entries_are_listed(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:
     root, export = fleet.root, tmp_path / "audit.svxb"
     create_policy(root, "global/before")
     backup = root.back_up()
@@ -248,9 +246,7 @@ def test_lost_secrets_are_found_in_slices_and_stay_reported_during_a_scan(
     assert set(reads_by_time.values()) == {1}
 
 
-def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_secret_without_its_key_is_reported_until_it_is_set_again(fleet: Fleet, zone: Controller) -> None:
     fleet.root.ctl("set domain global --drift-correction correct")
     fleet.root.ctl("create policy global/base --secret app:token=- --yes", stdin="inherited")
     zone.ctl("create policy zone/db --secret app:password=- --yes", stdin="old")
@@ -265,9 +261,7 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
         _, *rows = controller.ctl("get secrets").out.splitlines()
         assert [row.split()[-1] for row in rows] == key_lost
 
-    zone.ctl(
-        item.next_step.removeprefix("souverixctl ").replace("FIELD", "app:password"), stdin="new"
-    )
+    zone.ctl(item.next_step.removeprefix("souverixctl ").replace("FIELD", "app:password"), stdin="new")
     fleet.advance(seconds=35)
     assert not zone.attention("SECRET_KEY_LOST")
     assert config_of(fleet.add_node("edge-1", zone)) == {"token": "inherited", "password": "new"}

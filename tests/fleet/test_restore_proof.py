@@ -22,9 +22,7 @@ def assert_needs_proof(at: Controller, *command: object, user: str = "") -> None
 def test_revoked_administrator_can_neither_grant_access_nor_end_the_recovery(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     mallory = fleet.add_user("mallory", "fleet-admin")
-    root.ctl(
-        "create role-binding global/team --role=operator --member=user:mallory --member=user:bob"
-    )
+    root.ctl("create role-binding global/team --role=operator --member=user:mallory --member=user:bob")
     backup = root.back_up()
     root.ctl(REVOKE)
     fleet.advance(seconds=5)
@@ -49,9 +47,7 @@ def test_revoked_administrator_can_neither_grant_access_nor_end_the_recovery(fle
     root.ctl("delete role-binding global/team")
     root.ctl(REVOKE)
     root.ctl("federation revoke-controller zone-control --reason stolen")
-    root.ctl(
-        "create role-binding global --role=viewer --member=user:bob", root.restore_proof_option()
-    )
+    root.ctl("create role-binding global --role=viewer --member=user:bob", root.restore_proof_option())
     root.confirm_membership()
     root.ctl("create token global --user bob")
 
@@ -118,8 +114,7 @@ def test_forwarding_does_not_avoid_the_proof(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize(
-    "withdrawal",
-    [REVOKE, "delete role-binding global/team", "set role-binding global/team --member=user:bob"],
+    "withdrawal", [REVOKE, "delete role-binding global/team", "set role-binding global/team --member=user:bob"]
 )
 def test_writes_are_listed_once_the_revocation_is_recovered(fleet: Fleet, withdrawal: str) -> None:
     root, zone, mallory = fleet.root, fleet.add_controller("zone"), fleet.add_user("mallory")

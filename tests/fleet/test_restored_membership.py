@@ -37,9 +37,7 @@ def enroll_user(fleet: Fleet, at: Controller, name: str) -> None:
     fleet.advance(seconds=JOIN_TIME_S)
 
 
-def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out(
-    fleet: Fleet,
-) -> None:
+def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out(fleet: Fleet) -> None:
     root = fleet.root
     root.ctl("set domain global --drift-correction correct")
     honest, stolen = fleet.add_controller("honest"), fleet.add_controller("stolen")
@@ -66,9 +64,7 @@ def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out
 
 @pytest.mark.parametrize("source", ["sibling", "parent"])
 @pytest.mark.parametrize("author", ["region", "global"])
-def test_recovered_region_disconnects_a_retired_zone(
-    fleet: Fleet, source: str, author: str
-) -> None:
+def test_recovered_region_disconnects_a_retired_zone(fleet: Fleet, source: str, author: str) -> None:
     region = fleet.add_controller("region", level="regional")
     honest, stolen = fleet.add_controller("honest", region), fleet.add_controller("stolen", region)
     if author == "global":
@@ -138,9 +134,7 @@ def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:
     assert {each["id"] for each in domains} == {"global", "region", "successor"}
 
 
-def test_recovered_controller_revocation_invalidates_the_attackers_writes(
-    fleet: Fleet,
-) -> None:
+def test_recovered_controller_revocation_invalidates_the_attackers_writes(fleet: Fleet) -> None:
     root = fleet.root
     honest, stolen = fleet.add_controller("honest"), fleet.add_controller("stolen")
     create_policy(stolen, "stolen/legitimate", durable_at="global")
@@ -159,9 +153,7 @@ def test_recovered_controller_revocation_invalidates_the_attackers_writes(
     assert policies(root, "stolen").keys() == {"legitimate"}
 
 
-def test_certificate_revocations_are_recovered_after_a_key_change_and_a_second_restore(
-    fleet: Fleet,
-) -> None:
+def test_certificate_revocations_are_recovered_after_a_key_change_and_a_second_restore(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_controller("honest")
     enroll_user(fleet, zone, "bob")

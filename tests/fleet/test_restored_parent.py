@@ -62,9 +62,7 @@ def assert_converged(parent: Controller, peers: list[Controller], *expected: str
 
 
 @pytest.mark.parametrize("level", ["root", "region"])
-def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_key_changes(
-    fleet: Fleet, level: str
-) -> None:
+def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_key_changes(fleet: Fleet, level: str) -> None:
     parent = fleet.root if level == "root" else fleet.add_controller("region", level="regional")
     zones = [fleet.add_controller(f"knows-{count}", parent) for count in range(3)]
     backup = parent.back_up()
@@ -137,10 +135,7 @@ def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(fle
 
 def test_bundle_sync_requests_a_newer_backup_and_succeeds_after_its_restore(fleet: Fleet) -> None:
     root = fleet.root
-    informed, uninformed = (
-        fleet.add_air_gapped_controller("informed"),
-        fleet.add_air_gapped_controller("uninformed"),
-    )
+    informed, uninformed = (fleet.add_air_gapped_controller("informed"), fleet.add_air_gapped_controller("uninformed"))
     early = root.back_up()
     root.change_key()
     late = root.back_up()

@@ -72,9 +72,7 @@ def lower_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, limit in LIMITS.items():
         monkeypatch.setattr(name, limit)
     monkeypatch.setattr("federation.state.state.IdempotencyCache", partial(IdempotencyCache, 2))
-    monkeypatch.setattr(
-        "controller.rpc.host.LogCompactor", lambda replica, log, _: LogCompactor(replica, log, 1024)
-    )
+    monkeypatch.setattr("controller.rpc.host.LogCompactor", lambda replica, log, _: LogCompactor(replica, log, 1024))
     monkeypatch.setattr("controller.replica.retention.run_module", prune_in_process)
     share_logs_between_replicas(monkeypatch)
 
@@ -121,9 +119,7 @@ class Workload:
         name = self._api.IssueCommand(request).command.name
         fleet.advance(seconds=12)
 
-        assert self._api.GetCommand(
-            command_pb2.GetCommandRequest(name=name)
-        ).command.deliveries.succeeded
+        assert self._api.GetCommand(command_pb2.GetCommandRequest(name=name)).command.deliveries.succeeded
         assert fleet.root.node("n1").actual_state.runtime.battery_pct == battery_pct
 
 
@@ -132,9 +128,7 @@ def find_growth(samples: list[Counter[str]]) -> dict[str, list[int]]:
     growing = {}
     for name in samples[-1].keys() - VARIABLE_SIZE:
         sizes = [sample[name] for sample in samples]
-        allowed = ALLOWED_BYTES_PER_ROUND.get(name) or ALLOWED_BYTES_PER_ROUND.get(
-            name.partition(".")[0], 0
-        )
+        allowed = ALLOWED_BYTES_PER_ROUND.get(name) or ALLOWED_BYTES_PER_ROUND.get(name.partition(".")[0], 0)
         steps = [after - before - ROUNDS * allowed for before, after in pairwise(sizes)]
         if min(steps) >= ROUNDS * REFERENCE_BYTES or sum(steps) > MAX_ONE_TIME_GROWTH_BYTES:
             growing[name] = sizes

@@ -10,13 +10,7 @@ import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock
-from souverix.v1 import (
-    command_pb2,
-    connectivity_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    reconnect_pb2,
-)
+from souverix.v1 import command_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import audit_entries
 from tests.fleet.runtime import Host
@@ -24,9 +18,7 @@ from tests.memory_channel import Call
 
 
 def last_replay(controller: Controller) -> Any:
-    return controller.api.ListReconnects(node_pb2.ListReconnectsRequest(node="edge-1")).reconnects[
-        0
-    ]
+    return controller.api.ListReconnects(node_pb2.ListReconnectsRequest(node="edge-1")).reconnects[0]
 
 
 def delivery_of(controller: Controller, issued: Any) -> Any:
@@ -117,9 +109,7 @@ def test_a_cloned_agent_is_rejected_and_the_original_keeps_working(fleet: Fleet)
     fleet.launch(clone, {"state_dir": str(clone.data_dir)})
     fleet.advance(seconds=15)
 
-    assert (
-        root.node("edge-1").reconnect_incident.kind == reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT
-    )
+    assert root.node("edge-1").reconnect_incident.kind == reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT
     assert "DUPLICATE_AGENT" in audited_incidents(root)
     assert [item.resource for item in root.attention("NODE_AGENT_REJECTED")] == ["nodes/edge-1"]
     assert root.node_ids("mode = LIVE") == ["edge-1"]
@@ -158,9 +148,7 @@ def test_clock_skew_raises_an_attention_item_without_disrupting_the_node(
 
     def assert_node_works() -> None:
         twin = root.node("edge-1")
-        assert twin.actual_state.report_time.seconds == pytest.approx(
-            time.time() + offset_s, abs=60
-        )
+        assert twin.actual_state.report_time.seconds == pytest.approx(time.time() + offset_s, abs=60)
         assert twin.connectivity.link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
         assert not twin.HasField("reconnect_incident")
         root.ctl("command ping edge-1 --wait")

@@ -53,9 +53,7 @@ def first_write_ns(nodes: list[Host]) -> int:
     return min(config_file(n).stat().st_mtime_ns for n in nodes if config_of(n)["port"] == 2)
 
 
-def test_a_new_approval_requirement_applies_only_to_later_edits(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_new_approval_requirement_applies_only_to_later_edits(fleet: Fleet, zone: Controller) -> None:
     root, approver = fleet.root, fleet.add_user("bob", "domain-admin")
     nodes = install(fleet, zone)
     start_canary(fleet, nodes)
@@ -73,9 +71,7 @@ def test_a_new_approval_requirement_applies_only_to_later_edits(
     assert ports(nodes) == [3, 3, 3]
 
 
-def test_a_requirement_enabled_during_a_partition_rolls_no_node_back(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_requirement_enabled_during_a_partition_rolls_no_node_back(fleet: Fleet, zone: Controller) -> None:
     nodes = install(fleet, zone, "zone/sip")
     fleet.partition(zone)
     fleet.root.ctl("set domain global --requires-approval")
@@ -90,9 +86,7 @@ def test_a_requirement_enabled_during_a_partition_rolls_no_node_back(
 
 
 @pytest.mark.parametrize("domain", ["global", "zone"])
-def test_a_restored_controller_recovers_the_revision_and_its_pins(
-    fleet: Fleet, zone: Controller, domain: str
-) -> None:
+def test_a_restored_controller_recovers_the_revision_and_its_pins(fleet: Fleet, zone: Controller, domain: str) -> None:
     restored, policy = zone if domain == "zone" else fleet.root, f"{domain}/sip"
     nodes = install(fleet, zone, policy)
     snapshot = take_snapshot(restored)
@@ -150,9 +144,7 @@ def test_an_air_gapped_zone_skips_superseded_revisions_and_keeps_the_budget(flee
     assert "COMPLETED" in root.ctl("rollout status global/sip").out
 
 
-def test_secrets_of_stable_and_pinned_revisions_survive_a_key_rotation(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_secrets_of_stable_and_pinned_revisions_survive_a_key_rotation(fleet: Fleet, zone: Controller) -> None:
     root, sibling = fleet.root, fleet.add_controller("sibling")
     root.ctl("set domain global --drift-correction correct --yes")
     root.ctl(f"create policy global/sip --secret app:password=- {STAGED} --yes", stdin="stable")
@@ -198,17 +190,13 @@ def test_a_tag_from_a_resolved_conflict_assigns_the_stable_revision(
     assert zone.node("n1").assigned_revisions["domains/zone/policies/trial"].startswith("1-")
 
 
-def test_a_tag_that_arrives_after_a_move_assigns_the_stable_revision(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_tag_that_arrives_after_a_move_assigns_the_stable_revision(fleet: Fleet, zone: Controller) -> None:
     root, destination = fleet.root, fleet.add_controller("destination")
     zone.ctl("create node n1")
     create_paused_trial(fleet, destination)
     root.api.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="destination"))
     spec = node_pb2.NodeSpec(tags=["trial"])
-    commit(
-        fleet, root, lambda p: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="user:bob")
-    )
+    commit(fleet, root, lambda p: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="user:bob"))
     assert destination.node("n1").assigned_revisions["domains/destination/policies/trial"]
 
 

@@ -13,9 +13,7 @@ FREEZE = "--freeze '2020-01-01/2099-01-01 audit'"
 
 @pytest.mark.parametrize("strategy", ["--soak-time 1s", ""], ids=["staged", "unstaged"])
 @pytest.mark.parametrize("ending", ["expires", "is ended"])
-def test_an_exception_covers_every_edit_until_it_ends(
-    fleet: Fleet, strategy: str, ending: str
-) -> None:
+def test_an_exception_covers_every_edit_until_it_ends(fleet: Fleet, strategy: str, ending: str) -> None:
     ctl, node = fleet.root.ctl, fleet.add_node("n1")
 
     def edit(port: int) -> int:
@@ -45,9 +43,7 @@ def test_an_exception_covers_every_edit_until_it_ends(
 @pytest.mark.parametrize("restriction", ["freeze", "window"])
 def test_a_waiting_job_runs_once_it_has_an_exception(sites: Sites, restriction: str) -> None:
     sites.add_node("n1")
-    setting = (
-        FREEZE if restriction == "freeze" else f"--maintenance-window {format_window(300, 360)}"
-    )
+    setting = FREEZE if restriction == "freeze" else f"--maintenance-window {format_window(300, 360)}"
     sites.ctl(f"set domain global {setting} --yes")
     for job in ("urgent", "routine"):
         sites.ctl(f"create job global/{job} --action 'restart sip' --soak-time 1s --yes")

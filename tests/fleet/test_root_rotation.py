@@ -15,10 +15,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import sign_succession
 from souverix.trust.keys import read_signing_key
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
-from tests.fleet.replication import (
-    create_policy,
-    policies,
-)
+from tests.fleet.replication import create_policy, policies
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
 
@@ -46,9 +43,7 @@ def rotate_root_key(fleet: Fleet) -> Rotation:
 
 def configured_and_current_root(at: Controller) -> tuple[str, ...]:
     chain = at.ctl("pki root chain -o json").json
-    return tuple(
-        base64.b64decode(chain[key]).hex() for key in ("configuredPublicKey", "currentPublicKey")
-    )
+    return tuple(base64.b64decode(chain[key]).hex() for key in ("configuredPublicKey", "currentPublicKey"))
 
 
 def test_controllers_learn_the_new_root_and_new_zones_join_with_it(fleet: Fleet) -> None:
@@ -77,9 +72,7 @@ def test_a_bundle_carries_the_new_root_across_an_air_gap(fleet: Fleet, tmp_path:
     island, extracted = fleet.add_air_gapped_controller("island"), tmp_path / "extracted.bin"
     old, new, chain = rotate_root_key(fleet)
     [bundle] = fleet.root.export_bundle(island)
-    assert new in fleet.ctl("bundle", "inspect", bundle, "--root-chain", extracted).out.replace(
-        "\n", ""
-    )
+    assert new in fleet.ctl("bundle", "inspect", bundle, "--root-chain", extracted).out.replace("\n", "")
     assert extracted.read_bytes() == chain.read_bytes()
 
     assert configured_and_current_root(island) == (old, old)
@@ -101,16 +94,12 @@ def test_a_bundle_with_a_forked_root_chain_is_rejected(fleet: Fleet) -> None:
 
     # The attacker has both the old root key and the exporter's signing key.
     passphrase = (fleet.offline_dir / "passphrase").read_bytes().strip()
-    old_root = Ed25519Signer(
-        read_signing_key((fleet.offline_dir / "root-key.pem").read_bytes(), passphrase)
-    )
+    old_root = Ed25519Signer(read_signing_key((fleet.offline_dir / "root-key.pem").read_bytes(), passphrase))
     exporter = load_signer(load_config(root.settings_file)).current
     [bundle] = root.export_bundle(island)
     manifest = manifest_of(bundle.read_bytes())
     [succession] = manifest.root_chain
-    succession.CopyFrom(
-        sign_succession([], succession.genesis_hash, old_root, Ed25519Signer.generate())
-    )
+    succession.CopyFrom(sign_succession([], succession.genesis_hash, old_root, Ed25519Signer.generate()))
     bundle.write_bytes(with_manifest(bundle.read_bytes(), manifest, exporter))
 
     assert "BUNDLE_ROOT_CHAIN_FORKED" in island.ctl("bundle import", bundle, code=4).err
@@ -119,9 +108,7 @@ def test_a_bundle_with_a_forked_root_chain_is_rejected(fleet: Fleet) -> None:
     assert "BUNDLE_ROOT_CHAIN_FOREIGN" in island.ctl("bundle import", bundle, code=4).err
 
 
-def test_an_audit_export_verifies_with_either_root_and_no_other(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_an_audit_export_verifies_with_either_root_and_no_other(fleet: Fleet, tmp_path: Path) -> None:
     rotation, export = rotate_root_key(fleet), tmp_path / "audit.svxb"
     fleet.root.ctl("audit export --out", export)
 

@@ -8,15 +8,7 @@ import grpc
 import pytest
 
 from controller.fleet.configuration_drift import compute_configuration_hash
-from souverix.v1 import (
-    audit_pb2,
-    conflict_pb2,
-    drift_pb2,
-    enrollment_pb2,
-    node_pb2,
-    policy_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import audit_pb2, conflict_pb2, drift_pb2, enrollment_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app_of, app_state
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import config_file, config_of
@@ -25,11 +17,7 @@ from tests.fleet.snapshots import read_snapshot
 from tests.process.secret_search import files_with, shows
 from tools.lab.stubs import Stub
 
-TOKEN, PASSWORD, REPLACEMENT = (
-    "one for all of them",
-    "correct horse battery",
-    "staple it to the wall",
-)
+TOKEN, PASSWORD, REPLACEMENT = ("one for all of them", "correct horse battery", "staple it to the wall")
 #: A value that is not secret. Finding it proves that the search can look into a file.
 PUBLIC = "nothing to hide here"
 
@@ -113,9 +101,7 @@ def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Control
     assert all(files_with(controller.data_dir, PUBLIC) for controller in (root, zone))
 
 
-def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(fleet: Fleet, zone: Controller) -> None:
     root, node = fleet.root, fleet.add_node("edge-1", zone)
     apply_policies(fleet)
     assert config_of(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
@@ -156,9 +142,7 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     carry(root, island)
     assert config_of(node) == {"token": TOKEN}
 
-    stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["components"]["app"][
-        "configuration"
-    ]
+    stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["components"]["app"]["configuration"]
     island.ctl("create policy island/copy --config", f"app:password={stolen['password']}")
     fleet.advance(seconds=5)
     assert "is encrypted for domain zone" in island.ctl(events).out
@@ -167,9 +151,7 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     assert_only_on(fleet, PASSWORD)
 
 
-def test_retiring_a_zone_flags_the_secrets_that_it_could_read(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_retiring_a_zone_flags_the_secrets_that_it_could_read(fleet: Fleet, zone: Controller) -> None:
     root, node = fleet.root, fleet.add_node("edge-1", zone)
     sibling = fleet.add_controller("sibling")
     apply_policies(fleet)
@@ -199,14 +181,7 @@ def test_a_restored_zone_serves_new_nodes_and_new_node_keys(fleet: Fleet, zone: 
     zone.data_dir.rename(zone.directory / "failed-disk")
     (node.data_dir / "secrets.key").unlink()
 
-    zone.run(
-        "restore",
-        backup,
-        "--config",
-        zone.settings_file,
-        "--key-file",
-        fleet.offline_dir / "backup-key.txt",
-    )
+    zone.run("restore", backup, "--config", zone.settings_file, "--key-file", fleet.offline_dir / "backup-key.txt")
     zone.start()
     node.start()
     fleet.advance(seconds=5)
@@ -236,9 +211,7 @@ def test_watches_contain_no_secret_ciphertext_or_token(fleet: Fleet, zone: Contr
     fleet.advance(seconds=60)
     token = root.create_token("--node", "edge-2")
     with pytest.raises(grpc.RpcError):  # A user pastes the whole token instead of its ID.
-        root.api.RevokeJoinToken(
-            enrollment_pb2.RevokeJoinTokenRequest(name=f"domains/global/join-tokens/{token}")
-        )
+        root.api.RevokeJoinToken(enrollment_pb2.RevokeJoinTokenRequest(name=f"domains/global/join-tokens/{token}"))
 
     policies = read_snapshot(api.WatchPolicies(policy_pb2.WatchPoliciesRequest()))
     snapshots = {
@@ -246,28 +219,17 @@ def test_watches_contain_no_secret_ciphertext_or_token(fleet: Fleet, zone: Contr
         "policies": policies,
         "rollouts": read_snapshot(api.WatchRollouts(rollout_pb2.WatchRolloutsRequest())),
         "conflicts": read_snapshot(api.WatchConflicts(conflict_pb2.WatchConflictsRequest())),
-        "audit": read_snapshot(
-            api.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest(from_oldest=True))
-        ),
+        "audit": read_snapshot(api.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest(from_oldest=True))),
     }
 
     def find(pattern: str) -> set[str]:
         return {kind for kind, resources in snapshots.items() if re.search(pattern, str(resources))}
 
     assert all(snapshots.values())
-    secrets = (
-        TOKEN,
-        PASSWORD,
-        REPLACEMENT,
-        token.split(".")[2][:16],
-        "PRIVATE KEY",
-        "souverix-secret:(?!redacted:)",
-    )
+    secrets = (TOKEN, PASSWORD, REPLACEMENT, token.split(".")[2][:16], "PRIVATE KEY", "souverix-secret:(?!redacted:)")
     assert not re.findall(f".*(?:{'|'.join(secrets)}).*", str(snapshots))
     assert find('souverix-secret:redacted:[0-9a-f]{32}"') == {"nodes", "policies", "conflicts"}
     assert find("RevokeJoinToken") == {"audit"}
     with pytest.raises(grpc.RpcError) as rejection:
-        root.api.CreatePolicy(
-            policy_pb2.CreatePolicyRequest(domain="global", policy_id="copy", spec=policies[0].spec)
-        )
+        root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="copy", spec=policies[0].spec))
     assert "placeholder from a watch" in str(rejection.value.details())

@@ -7,10 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from federation.events.incarnations import is_valid_generation
-from souverix.v1 import (
-    controller_pb2,
-    signing_key_pb2,
-)
+from souverix.v1 import controller_pb2, signing_key_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.replacement import rebuild
 from tests.fleet.replication import (
@@ -94,9 +91,7 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
     update_policy(zone, "zone/sip", "too-late")
     fleet.advance(seconds=20)
     assert policies(root, "zone") == {"sip": "honest"}
-    batches = root.api.ListUnappliedBatches(
-        controller_pb2.ListUnappliedBatchesRequest(domain="zone")
-    ).batches
+    batches = root.api.ListUnappliedBatches(controller_pb2.ListUnappliedBatchesRequest(domain="zone")).batches
     void = [batch for batch in batches if batch.state == controller_pb2.BATCH_STATE_VOID]
     assert {batch.reason for batch in void} == {"STREAM_SEALED"}
 

@@ -8,13 +8,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from souverix.v1 import artifact_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import rebuild
-from tests.unit.controller.features.supply.signers import (
-    DIGEST,
-    enveloped,
-    provenance,
-    spec,
-    trusted,
-)
+from tests.unit.controller.features.supply.signers import DIGEST, enveloped, provenance, spec, trusted
 from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED
 
 
@@ -29,9 +23,7 @@ def zone(fleet: Fleet, region: Controller) -> Controller:
 
 
 @pytest.fixture
-def summaries(
-    fleet: Fleet, region: Controller, zone: Controller
-) -> dict[str, artifact_pb2.SignedEnvelope]:
+def summaries(fleet: Fleet, region: Controller, zone: Controller) -> dict[str, artifact_pb2.SignedEnvelope]:
     """Two summaries of the region: from before and after a key change. The zone has already accepted the first."""
     builder = CryptoSigner.generate_ed25519()
     policy = artifact_pb2.SupplyPolicy(name="domains/region/supply-policy")
@@ -48,13 +40,9 @@ def summaries(
     return {"old": old, "new": artifact_pb2.SignedEnvelope(document=new)}
 
 
-def verify(
-    controller: Controller, name: str, evidence: artifact_pb2.SignedEnvelope
-) -> artifact_pb2.ArtifactVerdict:
+def verify(controller: Controller, name: str, evidence: artifact_pb2.SignedEnvelope) -> artifact_pb2.ArtifactVerdict:
     """Creates an artifact in the controller's domain, and returns its verdict."""
-    request = artifact_pb2.CreateArtifactRequest(
-        domain=controller.name, artifact_id=name, spec=spec(evidence)
-    )
+    request = artifact_pb2.CreateArtifactRequest(domain=controller.name, artifact_id=name, spec=spec(evidence))
     artifact: artifact_pb2.Artifact = controller.api.CreateArtifact(request).artifact
     return artifact.verdict
 
@@ -69,10 +57,7 @@ def test_a_former_key_verifies_no_new_artifact(
 
 
 def test_a_revocation_invalidates_new_and_already_accepted_summaries(
-    fleet: Fleet,
-    region: Controller,
-    zone: Controller,
-    summaries: dict[str, artifact_pb2.SignedEnvelope],
+    fleet: Fleet, region: Controller, zone: Controller, summaries: dict[str, artifact_pb2.SignedEnvelope]
 ) -> None:
     assert verify(zone, "accepted", summaries["new"]).state == VERIFIED
 

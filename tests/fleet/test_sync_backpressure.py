@@ -12,9 +12,7 @@ from tests.fleet.fleet import Fleet
 from tests.fleet.replication import create_nodes
 
 
-def test_sync_waits_for_a_slow_state_store_and_resumes_in_order(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_waits_for_a_slow_state_store_and_resumes_in_order(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     zone, write = fleet.add_controller("zone"), store.Store._write  # noqa: SLF001
     disk_responds = asyncio.Event()
 

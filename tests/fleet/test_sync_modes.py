@@ -6,22 +6,11 @@ import time
 from datetime import timedelta
 from typing import Any
 
-from souverix.v1 import (
-    controller_pb2,
-)
+from souverix.v1 import controller_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
-from souverix.v1.controller_pb2 import (
-    PEER_STATE_DISCONNECTED,
-    PEER_STATE_LIVE,
-    PEER_STATE_SCHEDULED,
-)
+from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replication import (
-    backlog,
-    create_policy,
-    only_peer,
-    policies,
-)
+from tests.fleet.replication import backlog, create_policy, only_peer, policies
 
 
 def add_zone(fleet: Fleet, *sync_options: str) -> Controller:
@@ -140,9 +129,7 @@ def test_a_continuous_zone_reconnects_with_exponential_backoff(fleet: Fleet) -> 
 
 
 def test_a_zone_tries_the_next_parent_address_when_the_first_is_dead(fleet: Fleet) -> None:
-    zone = fleet.add_controller(
-        "zone", settings={"parent.addresses": ["127.0.0.1:1", fleet.root.address]}
-    )
+    zone = fleet.add_controller("zone", settings={"parent.addresses": ["127.0.0.1:1", fleet.root.address]})
 
     create_policy(zone, "zone/sip", durable_at="global")
 

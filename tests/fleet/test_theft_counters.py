@@ -35,9 +35,7 @@ NODE = "nodes/edge"
 
 
 def create_binding(zone: Controller) -> None:
-    zone.ctl(
-        "create role-binding zone/door --role domain-admin --member user:former --wait-durable global"
-    )
+    zone.ctl("create role-binding zone/door --role domain-admin --member user:former --wait-durable global")
 
 
 def has_binding(at: Controller) -> bool:
@@ -49,11 +47,7 @@ def forge_context(fleet: Fleet, forger: Controller, victim: Controller) -> None:
     key = Key("zone", "bindings/door", EXISTENCE)
     [current] = theft.replica_of(forger).state.siblings(key)
     context = join([((current.dot,), Dot(Origin(victim.id, "1"), 10**9))])
-    theft.commit(
-        fleet,
-        forger,
-        lambda p: p.write(*key, current.body(), principal="user:alice", context=context),
-    )
+    theft.commit(fleet, forger, lambda p: p.write(*key, current.body(), principal="user:alice", context=context))
 
 
 def discard_batch(at: Controller) -> None:
@@ -174,11 +168,7 @@ def test_a_node_moves_after_a_thief_has_used_up_its_counters(fleet: Fleet, epoch
 
     theft.commit(fleet, region, use_up)
     theft.rebuild(fleet, region)
-    theft.commit(
-        fleet,
-        zone,
-        lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""),
-    )
+    theft.commit(fleet, zone, lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""))
 
     for domain in ("global", "zone", "global", "region", "zone"):
         root.ctl(f"set placement edge --domain {domain}")
@@ -204,9 +194,7 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     node = fleet.add_node("edge", zone)
-    root.ctl(
-        "create policy global/app --config app:port=1 --max-unavailable 1 --soak-time 1s --yes"
-    )
+    root.ctl("create policy global/app --config app:port=1 --max-unavailable 1 --soak-time 1s --yes")
     fleet.advance(seconds=20)
     invented = "999999-00000000"
     forged = Assignment(
@@ -214,15 +202,9 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
         required_revisions={"domains/global/policies/b": invented},
         revision_times_ms={invented: 2**62},
     )
-    theft.commit(
-        fleet, region, lambda p: p.write("zone", NODE, NODE_ASSIGNMENT, forged, principal="")
-    )
+    theft.commit(fleet, region, lambda p: p.write("zone", NODE, NODE_ASSIGNMENT, forged, principal=""))
     if case == "rewritten":
-        theft.commit(
-            fleet,
-            zone,
-            lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""),
-        )
+        theft.commit(fleet, zone, lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""))
     root.ctl("set policy global/app --config app:port=2 --yes")
     fleet.advance(seconds=20)
     assert config_of(node) == {"port": 1}
@@ -295,8 +277,7 @@ def test_a_region_cannot_alter_the_roots_artifact(fleet: Fleet) -> None:
     fleet.partition(zone)
     root.ctl("create node filler")
     root.ctl(
-        "create artifact global/gw --kind package --component gw --component-version 2",
-        f"--digest=sha256:{genuine}",
+        "create artifact global/gw --kind package --component gw --component-version 2", f"--digest=sha256:{genuine}"
     )
     fleet.advance(seconds=5)
     with theft.altering(region, genuine, forged):
@@ -318,9 +299,7 @@ def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Flee
     backup, site_admin = root.back_up(), theft.copy_admin(fleet, root)
 
     def revoke(proposal: Proposal) -> None:
-        record = decide_revocation(
-            proposal.state, region.id, "region", "by the thief", is_recovering=False
-        )
+        record = decide_revocation(proposal.state, region.id, "region", "by the thief", is_recovering=False)
         proposal.write("region", f"controllers/{region.id}", STREAM_SEALED, record, principal="")
 
     # The thief keeps the region connected, so that it forwards its own revocation.

@@ -112,9 +112,7 @@ def test_secrets_are_scanned_again_only_after_a_change(fleet: Fleet, zone: Contr
     theft.revoke(fleet, zone)
     [item] = list_items(fleet)
 
-    with mock.patch(
-        "controller.features.attention.probes.secrets.SecretScan", wraps=SecretScan
-    ) as scan:
+    with mock.patch("controller.features.attention.probes.secrets.SecretScan", wraps=SecretScan) as scan:
         assert [each.id for each in list_items(fleet)] == [item.id]
         scan.assert_not_called()
 
@@ -208,9 +206,7 @@ def prune_log(fleet: Fleet, at: Controller, patch: pytest.MonkeyPatch) -> None:
         await log.trim(Leadership(replica.journal().fencing_token), segment)
         assert await ArchivePruner(replica, log, replica.config.history).prune_next(sys.maxsize)
 
-    patch.setattr(
-        "controller.eventlog.archive.archived_log.SEGMENT_COMMITS", replica.state.next_offset - 1
-    )
+    patch.setattr("controller.eventlog.archive.archived_log.SEGMENT_COMMITS", replica.state.next_offset - 1)
     patch.setattr("controller.replica.retention.SEGMENTS_PER_JOB", 1)
     patch.setattr("controller.replica.retention.run_module", run_worker)
     fleet.clock.run(prune())
@@ -239,9 +235,7 @@ def test_a_state_rebuilt_from_a_pruned_log_has_the_same_items(
     assert list_exposed(root) == {"base", "till"}
 
 
-def test_a_replaced_root_exposes_the_secrets_of_every_domain(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_replaced_root_exposes_the_secrets_of_every_domain(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     for policy in ("global/base", "zone/local"):
         write_secret(root, "create", policy)
@@ -296,11 +290,7 @@ def test_a_thief_cannot_acknowledge_the_item_in_advance(fleet: Fleet, zone: Cont
     ):
         subject = f"attention/{'0' * 16}"
         theft.commit(
-            fleet,
-            zone,
-            lambda draft: draft.write(
-                "zone", subject, ATTENTION_MARK, mark, principal="user:alice"
-            ),
+            fleet, zone, lambda draft: draft.write("zone", subject, ATTENTION_MARK, mark, principal="user:alice")
         )
         theft.revoke(fleet, zone)
 
@@ -315,15 +305,10 @@ def test_a_retired_zones_secrets_are_reported_in_its_parent(fleet: Fleet, zone: 
 
     [item] = list_items(fleet)
     assert item.domain == "global"
-    assert (
-        "domains/zone/policies/local"
-        in fleet.root.ctl(item.next_step.removeprefix("souverixctl ")).out
-    )
+    assert "domains/zone/policies/local" in fleet.root.ctl(item.next_step.removeprefix("souverixctl ")).out
 
 
-def test_only_a_domain_with_child_controllers_causes_a_warning(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_only_a_domain_with_child_controllers_causes_a_warning(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     for domain, has_children in ((zone.name, False), ("global", True)):
         file = fleet.directory / "node.yaml"
@@ -347,9 +332,7 @@ def test_new_domains_inherit_their_parents_autonomy(fleet: Fleet) -> None:
     region.ctl("create domain created --parent region --kind edge-zone")
     public_key = Ed25519Signer.generate().public_key
     region.api.RegisterChild(
-        domain_pb2.RegisterChildRequest(
-            domain_id="registered", spec={"parent": "region"}, public_key=public_key
-        )
+        domain_pb2.RegisterChildRequest(domain_id="registered", spec={"parent": "region"}, public_key=public_key)
     )
 
     for name in ("joined", "created", "registered"):
@@ -357,9 +340,7 @@ def test_new_domains_inherit_their_parents_autonomy(fleet: Fleet) -> None:
         assert domain.authority.record.autonomy == authority_pb2.Autonomy(can_operate_isolated=True)
 
 
-def test_a_node_that_never_reaches_the_rebuilt_zone_is_not_live(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_node_that_never_reaches_the_rebuilt_zone_is_not_live(fleet: Fleet, zone: Controller) -> None:
     node = fleet.add_node("edge", zone)
     fleet.advance(seconds=10)
     assert "LIVE" in fleet.root.ctl("get nodes").out

@@ -65,14 +65,7 @@ def test_users_and_new_tokens_reject_the_stolen_host(fleet: Fleet, zone: Control
     directory = fleet.directory / "edge"
     for arguments in (
         ("join", token, "--config", directory / "edge.toml", "--state-dir", directory / "state"),
-        (
-            "enroll",
-            "--token",
-            token,
-            "--node=edge",
-            f"--tls={directory}",
-            f"--controller={zone.enrollment_address}",
-        ),
+        ("enroll", "--token", token, "--node=edge", f"--tls={directory}", f"--controller={zone.enrollment_address}"),
     ):
         error = run_command(souverix_node, arguments, code=None).err
         assert REPLACED in error
@@ -94,9 +87,7 @@ def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: C
     fleet.advance(seconds=180)
     assert config_of(node) == {"host": "new"}, node.log
 
-    with pytest.raises(
-        CertificateRejected, match=REPLACED
-    ):  # As if a relay had answered a renewal.
+    with pytest.raises(CertificateRejected, match=REPLACED):  # As if a relay had answered a renewal.
         AgentCertificate(files, EventLog("edge")).replace(from_stolen_ca)
     node.stop()
     theft.swap_disk(fleet, zone, disk)
@@ -122,9 +113,7 @@ def test_the_zones_of_a_replaced_region_stay_reachable(fleet: Fleet) -> None:
     assert "LIVE" in zone.ctl("get nodes", user=bob).out, node.log
 
 
-def test_a_restarted_zone_rejects_its_replaced_parent_before_it_is_signed_again(
-    fleet: Fleet,
-) -> None:
+def test_a_restarted_zone_rejects_its_replaced_parent_before_it_is_signed_again(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     with mock.patch.object(RotationReconciler, "_sign_child", return_value=None):
@@ -148,13 +137,7 @@ def test_a_manually_signed_ca_needs_the_right_generation(fleet: Fleet) -> None:
         root.ctl("pki rotation sign global --request-out", request)
         for generation in (wrong, right):
             out = fleet.directory / f"signed-{right}-{generation}"
-            root.ctl(
-                "pki issue-ca global",
-                *root_ca,
-                f"--csr={request}",
-                f"--generation={generation}",
-                f"--out={out}",
-            )
+            root.ctl("pki issue-ca global", *root_ca, f"--csr={request}", f"--generation={generation}", f"--out={out}")
             result = root.ctl("pki rotation sign global --certificate", out, code=None)
             assert ("wrong CA generation" in result.err) if generation == wrong else not result.code
         request.unlink()
@@ -224,9 +207,7 @@ def test_users_reject_a_stolen_zone_that_was_retired(fleet: Fleet, zone: Control
 def read_ca_refs(controller: Controller, *path: str) -> list[tuple[CaRef, ...]]:
     """Returns the chain of each CA of the last domain in `path`, under the active CAs of the others."""
     replies = (json.loads(controller.ctl(f"get rotation {each} -o json").out) for each in path)
-    *ancestors, own = (
-        [parse_der(b64decode(ca)) for ca in reply["rotation"]["certificates"]] for reply in replies
-    )
+    *ancestors, own = ([parse_der(b64decode(ca)) for ca in reply["rotation"]["certificates"]] for reply in replies)
     issuers = [cas[0] for cas in reversed(ancestors)]
     return [get_ca_refs([ca, *issuers]) for ca in own]
 
@@ -269,9 +250,7 @@ def test_a_sites_own_user_rejects_its_former_domain(fleet: Fleet, zone: Controll
 
 
 @pytest.mark.parametrize("rotation", ["preparing", "rolled back", "voided"])
-def test_a_stolen_child_gains_nothing_when_its_rotating_parent_is_signed_again(
-    fleet: Fleet, rotation: str
-) -> None:
+def test_a_stolen_child_gains_nothing_when_its_rotating_parent_is_signed_again(fleet: Fleet, rotation: str) -> None:
     region, path = fleet.add_controller("region", level="regional"), ("global", "region", "zone")
     fleet.add_controller("zone", region)
     since = theft.mark_time(fleet)

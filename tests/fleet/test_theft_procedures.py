@@ -19,9 +19,7 @@ from tests.fleet.replication import assert_log_verifies, create_policy, policies
 from tests.operator_shell import commands_on
 
 
-def follow_guide(
-    fleet: Fleet, section: str, since: str, stolen: Controller, *sites: Controller
-) -> str:
+def follow_guide(fleet: Fleet, section: str, since: str, stolen: Controller, *sites: Controller) -> str:
     """Runs a section's commands with this fleet's hosts and time of theft. Returns their standard output."""
     contexts, output = {each.name: each for each in (stolen, *sites)}, ""
     script = "".join(commands_on(section)).replace("\\\n", "")
@@ -30,11 +28,7 @@ def follow_guide(
     (fleet.directory / f"{stolen.name}.token").touch()
     (fleet.offline_dir / "passphrase").rename(fleet.directory / "passphrase")
     for line in script.replace(" 6h", f" {since}").splitlines():
-        command = re.sub(
-            r"\$\(souverix-controller (.*)\)",
-            lambda call: stolen.run(*call[1].split()).out.strip(),
-            line,
-        )
+        command = re.sub(r"\$\(souverix-controller (.*)\)", lambda call: stolen.run(*call[1].split()).out.strip(), line)
         with chdir(fleet.directory):
             match [
                 str(each)
@@ -100,9 +94,7 @@ def test_stolen_zone(fleet: Fleet) -> None:
     assert policies(root, "zone-1").keys() == {"app"}
     assert not policies(thief, "global")
     assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(root, code=2).err
-    assert (
-        "JOIN_TOKEN_REVOKED" in fleet.ctl("--context", "eve", "auth", "join", token, code=None).err
-    )
+    assert "JOIN_TOKEN_REVOKED" in fleet.ctl("--context", "eve", "auth", "join", token, code=None).err
     assert "compromised CA" in zone.ctl("get nodes", user=thief.admin, code=None).err
     assert not root.attention("CONTROLLER_REVOKED")
     assert "do not use this server" in thief.ctl("get nodes", user=root.admin, code=None).err
@@ -163,10 +155,7 @@ def test_stolen_region(fleet: Fleet) -> None:
     root = fleet.root
     root.ctl("set domain global --drift-correction correct")
     region = fleet.add_controller("region-1", level="regional")
-    zone, site = (
-        fleet.add_controller("zone", region),
-        fleet.add_air_gapped_controller("site-1", region),
-    )
+    zone, site = (fleet.add_controller("zone", region), fleet.add_air_gapped_controller("site-1", region))
     region.send_bundle(site)
     fleet.use_local_admin(zone)
     offline = fleet.add_node("offline", zone)
@@ -185,9 +174,7 @@ def test_stolen_region(fleet: Fleet) -> None:
     thief.send_bundle(site, "--full")
     create_policy(site, "site-1/genuine")
 
-    output = follow_guide(
-        fleet, "security/certificates.md#recover-from-a-stolen-region", since, region, site
-    )
+    output = follow_guide(fleet, "security/certificates.md#recover-from-a-stolen-region", since, region, site)
 
     offline.start()
     root.ctl("create policy global/new --config app:host=new --yes")
@@ -216,10 +203,7 @@ def test_stolen_root(fleet: Fleet) -> None:
     root.send_bundle(site)
     fleet.use_local_admin(zone)
     offline_nodes = fleet.add_node("at-root"), fleet.add_node("in-zone", zone)
-    root.ctl(
-        "create policy global/db --node-tag db --secret db:password=- --yes",
-        stdin="hunter2-hunter2",
-    )
+    root.ctl("create policy global/db --node-tag db --secret db:password=- --yes", stdin="hunter2-hunter2")
     for node in offline_nodes:
         node.stop()
     root.back_up().rename(fleet.directory / "global.backup")
@@ -234,9 +218,7 @@ def test_stolen_root(fleet: Fleet) -> None:
     thief.send_bundle(site, "--full")
     create_policy(site, "site-1/genuine")
 
-    output = follow_guide(
-        fleet, "operate/disaster-recovery.md#recover-from-a-stolen-root", since, root, site
-    )
+    output = follow_guide(fleet, "operate/disaster-recovery.md#recover-from-a-stolen-root", since, root, site)
 
     root.ctl("create policy global/new --config app:host=new --yes")
     create_policy(thief, "global/late")

@@ -21,42 +21,31 @@ def zone(fleet: Fleet) -> Controller:
     return fleet.add_controller("zone")
 
 
-def test_a_revoked_zone_exchanges_nothing_even_if_its_ca_record_returns(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_revoked_zone_exchanges_nothing_even_if_its_ca_record_returns(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     trust = read_domain_trust(theft.replica_of(root).state, "zone")
     assert trust is not None
 
     root.ctl(REVOKE_ZONE, user=theft.copy_admin(fleet, root))
     assert "compromised" in root.ctl("get rotation zone").out
-    theft.commit(
-        fleet, root, lambda p: p.write(*trust_key("zone"), trust.fact, principal="user:alice")
-    )
+    theft.commit(fleet, root, lambda p: p.write(*trust_key("zone"), trust.fact, principal="user:alice"))
     create_policy(root, "global/confidential")
     fleet.advance(seconds=15)
 
     assert not policies(zone, "global")
     assert "was revoked" in only_peer(zone).last_error
     assert "BUNDLE_KEY_REVOKED" in zone.send_bundle(root, code=2).err
-    assert (
-        "was revoked"
-        in root.ctl("bundle export --to zone --out", fleet.directory / "out", code=None).err
-    )
+    assert "was revoked" in root.ctl("bundle export --to zone --out", fleet.directory / "out", code=None).err
 
 
-def test_a_zones_user_is_accepted_at_the_zone_but_not_at_the_root(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_zones_user_is_accepted_at_the_zone_but_not_at_the_root(fleet: Fleet, zone: Controller) -> None:
     user, command = theft.issue_user(fleet, zone, "alice"), "get policies --domain zone"
 
     zone.ctl(command, user=user)
     assert "CERTIFICATE_FROM_DOWNSTREAM" in fleet.root.ctl(command, user=user, code=None).err
 
 
-def test_a_former_controller_cannot_configure_a_siblings_node(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_a_former_controller_cannot_configure_a_siblings_node(fleet: Fleet, zone: Controller) -> None:
     root, sibling = fleet.root, fleet.add_controller("sibling")
     zone.ctl("create node moved --wait-durable global")
     root.api.MoveNode(node_pb2.MoveNodeRequest(name="nodes/moved", domain="sibling"))
@@ -68,11 +57,7 @@ def test_a_former_controller_cannot_configure_a_siblings_node(
     body = DESIRED_STATE.require(theft.replica_of(zone).state, "zone", "nodes/template")
     assert not root.attention("NODE_WRITES_NOT_MOVED")
 
-    theft.commit(
-        fleet,
-        zone,
-        lambda p: p.write("zone", "nodes/moved", DESIRED_STATE, body, principal="user:bob"),
-    )
+    theft.commit(fleet, zone, lambda p: p.write("zone", "nodes/moved", DESIRED_STATE, body, principal="user:bob"))
 
     assert config_of(node) == {"owner": "operator"}
     [item] = root.attention("NODE_WRITES_NOT_MOVED")
@@ -97,9 +82,7 @@ def test_a_revocation_lists_forwarded_writes(fleet: Fleet, zone: Controller) -> 
     assert [name in warnings for name in ("door", "earlier", "genuine")] == [True, False, False]
 
 
-def test_a_site_moves_copies_of_void_writes_are_reported_until_they_are_removed(
-    fleet: Fleet,
-) -> None:
+def test_a_site_moves_copies_of_void_writes_are_reported_until_they_are_removed(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     fleet.add_controller("zone", region)
     root.ctl("federation transfer-authority --wait zone --to region-control --reason test")
@@ -109,9 +92,7 @@ def test_a_site_moves_copies_of_void_writes_are_reported_until_they_are_removed(
     region.ctl("create role-binding zone/door --role viewer --member user:eve")
     root.ctl("federation move zone --new-parent global --as moved --yes")
 
-    output = root.ctl(
-        "federation revoke-controller region-control --reason stolen --void-since", since
-    )
+    output = root.ctl("federation revoke-controller region-control --reason stolen --void-since", since)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     assert "domains/moved/bindings/door" in output.err
@@ -138,6 +119,4 @@ def test_a_zone_leaves_its_stolen_parent_when_a_bundle_brings_the_revocation(fle
         create_policy(zone, "zone/confidential")
         fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert set(theft.replica_of(thief).state.iter_subjects("zone", "policies")) == {
-        "policies/exposed"
-    }
+    assert set(theft.replica_of(thief).state.iter_subjects("zone", "policies")) == {"policies/exposed"}

@@ -127,24 +127,14 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
         record, stolen_ca = deepcopy(trust.fact), trust.certificates[0]
         record.rotation.id = "forged"
         record.roots[:] = [to_der(forged_root.certificate)]
-        record.certificates[:] = [
-            to_der(forged_root.issue_ca(stolen_ca.public_key(), ROOT, now, generation=1 << 50))
-        ]
+        record.certificates[:] = [to_der(forged_root.issue_ca(stolen_ca.public_key(), ROOT, now, generation=1 << 50))]
         record.withdrawn.add(certificate=to_der(roots[0]))
         proposal.write(*trust_key(ROOT), record, principal="user:thief")
 
     def exclude_zone(proposal: Proposal) -> None:
         revocation = build_revocation(proposal.state, zone.id, "zone", {}, "forged")
-        proposal.write(
-            "zone", f"controllers/{zone.id}", STREAM_SEALED, revocation, principal="user:thief"
-        )
-        proposal.write(
-            "zone",
-            "domains/zone",
-            RETIREMENT,
-            RETIREMENT.message(domain="zone"),
-            principal="user:thief",
-        )
+        proposal.write("zone", f"controllers/{zone.id}", STREAM_SEALED, revocation, principal="user:thief")
+        proposal.write("zone", "domains/zone", RETIREMENT, RETIREMENT.message(domain="zone"), principal="user:thief")
         change_root_ca(proposal)
 
     create_policy(zone, "zone/before")
@@ -155,11 +145,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
     theft.commit(fleet, root, exclude_zone)
     stolen = theft.replica_of(root)
     # An honest root sends nothing to a retired child, so deliver the events as a modified root would.
-    runs = [
-        run
-        for commit in fleet.clock.run(stolen.read_commits(first_offset, 1 << 20))
-        for run in commit.runs
-    ]
+    runs = [run for commit in fleet.clock.run(stolen.read_commits(first_offset, 1 << 20)) for run in commit.runs]
     with pytest.raises(WriteOutcomeUnknown):  # The revocation makes the zone replay its log.
         theft.commit(fleet, zone, lambda proposal: [proposal.receive(root.id, run) for run in runs])
     fleet.advance(seconds=5)
@@ -197,11 +183,7 @@ def test_second_replacement_from_the_same_backup_renews_all_keys(fleet: Fleet) -
     assert sorted(policies(zone, ROOT)) == ["new", "old"]
     old, new = (theft.read_ciphertext(root, f"global/{name}") for name in ("old", "new"))
     assert [theft.decrypt(at, old) for at in (root, zone, thief)] == ["old-password"] * 3
-    assert [theft.decrypt(at, new) for at in (root, zone, thief)] == [
-        "new-password",
-        "new-password",
-        None,
-    ]
+    assert [theft.decrypt(at, new) for at in (root, zone, thief)] == ["new-password", "new-password", None]
     assert len({KeyStore(at.data_dir).shared.storage_key for at in (root, thief)}) == 2
 
 
@@ -218,25 +200,14 @@ def test_replaced_root_can_be_restored_and_can_rotate_the_root_key(fleet: Fleet)
         keys = (f"--old-key={offline}/root-key.pem", f"--new-key={offline}/root-2.pem")
         chain = genesis.with_suffix(".chain")
         root.ctl(
-            "pki root rotate",
-            *keys,
-            "--genesis",
-            genesis,
-            "--out",
-            chain,
-            stdin=(offline / "passphrase").read_text(),
+            "pki root rotate", *keys, "--genesis", genesis, "--out", chain, stdin=(offline / "passphrase").read_text()
         )
         return root.ctl("pki root publish", chain, code=None)
 
     assert "omits the genesis" in rotate(first_genesis).err
     rotate(offline / "last-genesis.bin")
     zone = fleet.add_controller("zone")
-    theft.replace_root(
-        fleet,
-        root.back_up(),
-        f"--root-chain={offline}/last-genesis.chain",
-        root_key="root-2.pem",
-    )
+    theft.replace_root(fleet, root.back_up(), f"--root-chain={offline}/last-genesis.chain", root_key="root-2.pem")
 
     create_policy(zone, "zone/after", durable_at=ROOT)
     assert_log_verifies(zone)

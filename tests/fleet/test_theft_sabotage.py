@@ -22,9 +22,7 @@ from tests.fleet.replication import create_policy, policies
 
 
 @pytest.mark.parametrize("is_root_known", [True, False])
-def test_region_cannot_occupy_the_position_of_its_revocation(
-    fleet: Fleet, is_root_known: bool
-) -> None:
+def test_region_cannot_occupy_the_position_of_its_revocation(fleet: Fleet, is_root_known: bool) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     fleet.advance(seconds=5)
@@ -33,9 +31,7 @@ def test_region_cannot_occupy_the_position_of_its_revocation(
     [write] = state.siblings(Key("region", f"controllers/{region.id}", KEY_GRANT))
     stream = StreamId("region", write.origin, Lane.CONTROL)
     forged = write._replace(sequence=state.received(stream) + 1)
-    [(run, _)] = build_sealed_runs(
-        Ed25519Signer.generate(), stream, state.chain_hash(stream), [forged], b""
-    )
+    [(run, _)] = build_sealed_runs(Ed25519Signer.generate(), stream, state.chain_hash(stream), [forged], b"")
     # A zone that does not know the root yet stores any run.
     with nullcontext() if is_root_known else mock.patch.object(AncestorKeys, "admit"):
         theft.commit(fleet, zone, lambda proposal: proposal.receive(region.id, run))
@@ -53,13 +49,7 @@ def test_root_is_replaced_after_a_root_ca_rotation(fleet: Fleet, is_backup_older
     root, zone, offline = fleet.root, fleet.add_controller("zone"), fleet.offline_dir
     fleet.add_node("edge", zone)
     backup, new_root, passphrase = root.back_up(), offline / "next", offline / "passphrase"
-    fleet.ctl(
-        "pki",
-        "init",
-        f"--trust-domain={TRUST_DOMAIN}",
-        f"--passphrase-file={passphrase}",
-        f"--out={new_root}",
-    )
+    fleet.ctl("pki", "init", f"--trust-domain={TRUST_DOMAIN}", f"--passphrase-file={passphrase}", f"--out={new_root}")
     root.ctl(
         f"pki rotation start global --ca-dir={offline} --passphrase-file={passphrase}",
         f"--new-root={new_root}",
@@ -76,12 +66,8 @@ def test_root_is_replaced_after_a_root_ca_rotation(fleet: Fleet, is_backup_older
     assert_zone_works(fleet, zone)
 
 
-@pytest.mark.parametrize(
-    "steps", [("start", "switch"), ("start", "switch", "finish")], ids=["switched", "finished"]
-)
-def test_zone_keeps_the_ca_from_a_stolen_roots_rotation(
-    fleet: Fleet, steps: tuple[str, ...]
-) -> None:
+@pytest.mark.parametrize("steps", [("start", "switch"), ("start", "switch", "finish")], ids=["switched", "finished"])
+def test_zone_keeps_the_ca_from_a_stolen_roots_rotation(fleet: Fleet, steps: tuple[str, ...]) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge", zone)
     backup = root.back_up()
@@ -95,9 +81,7 @@ def test_zone_keeps_the_ca_from_a_stolen_roots_rotation(
     assert_zone_works(fleet, zone)
 
 
-def test_voided_rotation_of_a_compromised_ca_is_recovered_only_with_the_signing_key(
-    fleet: Fleet,
-) -> None:
+def test_voided_rotation_of_a_compromised_ca_is_recovered_only_with_the_signing_key(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     since = theft.mark_time(fleet)
@@ -130,9 +114,7 @@ def test_voided_rotation_of_a_compromised_ca_is_recovered_only_with_the_signing_
     ],
     ids=["switched", "compromised", "finished"],
 )
-def test_voided_rotation_is_recovered_across_an_air_gap(
-    fleet: Fleet, stolen: str, steps: tuple[str, ...]
-) -> None:
+def test_voided_rotation_is_recovered_across_an_air_gap(fleet: Fleet, stolen: str, steps: tuple[str, ...]) -> None:
     root = fleet.root
     parent = root if stolen == "root" else fleet.add_controller("region", level="regional")
     site = fleet.add_air_gapped_controller("site", parent)

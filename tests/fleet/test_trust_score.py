@@ -10,10 +10,7 @@ import pytest
 
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import TrustFiles
-from souverix.v1 import (
-    node_pb2,
-    supply_chain_pb2,
-)
+from souverix.v1 import node_pb2, supply_chain_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.runtime import Host
 
@@ -34,9 +31,7 @@ def assert_trust(controller: Controller, score: float, *reasons: str) -> None:
     trust = controller.node("edge-1").trust
     assert trust.trust_score == score
     assert {entry.reason for entry in trust.reasons} >= set(reasons)
-    request = node_pb2.ListNodesRequest(
-        filter=f"trust = {score}", order_by="trust", view=node_pb2.NODE_VIEW_FULL
-    )
+    request = node_pb2.ListNodesRequest(filter=f"trust = {score}", order_by="trust", view=node_pb2.NODE_VIEW_FULL)
     [listed] = controller.api.ListNodes(request).nodes
     assert listed.trust.reasons == trust.reasons
 
@@ -54,9 +49,7 @@ def test_changed_hardware_lowers_the_score_until_it_is_accepted(fleet: Fleet, no
     assert_trust(root, 0.25, "HARDWARE_MISMATCH")
     assert [item.resource for item in root.attention("HARDWARE_MISMATCH")] == ["nodes/edge-1"]
 
-    [accept] = re.findall(
-        "to accept the change: souverixctl (.*)", root.ctl("describe node edge-1").out
-    )
+    [accept] = re.findall("to accept the change: souverixctl (.*)", root.ctl("describe node edge-1").out)
     root.ctl(accept)
     fleet.advance(seconds=5)
     assert_trust(root, 1)

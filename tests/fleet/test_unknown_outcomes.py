@@ -38,9 +38,7 @@ def test_outcome_is_unknown_if_a_batch_fails_in_its_second_domain(fleet: Fleet) 
         return await execute(writer, call)
 
     with patch.object(Writer, "execute", fail_in_zone):
-        reason = failure_reason(
-            fleet.root.api.BatchCreateNodes, BatchCreateNodesRequest(items=items)
-        )
+        reason = failure_reason(fleet.root.api.BatchCreateNodes, BatchCreateNodesRequest(items=items))
 
     fleet.advance(seconds=1)
     assert (reason, fleet.root.node_ids()) == ("OUTCOME_UNKNOWN", ["in-global"])
@@ -74,9 +72,7 @@ def test_a_bulk_change_separates_unknown_outcomes_from_rejections(fleet: Fleet) 
     assert (output.json["rejected"], output.json["outcomeUnknown"]) == ({}, ["edge-1"])
 
 
-def test_the_console_reports_an_unknown_outcome_and_repeating_the_form_writes_once(
-    fleet: Fleet,
-) -> None:
+def test_the_console_reports_an_unknown_outcome_and_repeating_the_form_writes_once(fleet: Fleet) -> None:
     fleet.add_node("edge-1")
     execute, writes = Writer.execute, list[WriteCall]()
 

@@ -7,10 +7,7 @@ import time
 import grpc
 import pytest
 
-from souverix.v1 import (
-    domain_pb2,
-    policy_pb2,
-)
+from souverix.v1 import domain_pb2, policy_pb2
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
@@ -47,9 +44,7 @@ def live_count(controller: Controller) -> int:
     return sum(count.node_count for count in counts if count.mode == CONNECTIVITY_MODE_LIVE)
 
 
-def test_a_partitioned_zone_is_unknown_upstream(
-    fleet: Fleet, region: Controller, zone: Controller
-) -> None:
+def test_a_partitioned_zone_is_unknown_upstream(fleet: Fleet, region: Controller, zone: Controller) -> None:
     partition_s = time.time()
     fleet.partition(zone)
     fleet.advance(seconds=15)

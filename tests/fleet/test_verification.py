@@ -58,10 +58,7 @@ def verification(at: Controller, peer: Controller) -> verification_pb2.StateVeri
 def differences(at: Controller, peer: Controller) -> set[str]:
     diff = at.ctl("federation diff-state -o json", peer.id).json["diff"]
     assert not diff.get("incomplete")
-    return {
-        f"{entry['resource']} {entry['kind'].removeprefix('DIFFERENCE_KIND_')}"
-        for entry in diff["differences"]
-    }
+    return {f"{entry['resource']} {entry['kind'].removeprefix('DIFFERENCE_KIND_')}" for entry in diff["differences"]}
 
 
 def assert_both_verified(one: Controller, other: Controller, *, since_s: float) -> None:
@@ -79,9 +76,7 @@ def assert_both_report(one: Controller, other: Controller, domain: str) -> None:
 
 
 @both_transports
-def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(
-    fleet: Fleet, transport: str
-) -> None:
+def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(fleet: Fleet, transport: str) -> None:
     root, (zone, sync) = fleet.root, add_zone(fleet, transport)
     create_policy(root, "global/sip")
     with merge_bug(zone.id):
@@ -146,9 +141,7 @@ def test_events_that_sync_never_sends_are_reported(
     assert "nodes/n-0 MISSING_HERE" in differences(zone, root)
 
 
-def test_a_mismatch_is_reported_while_the_peer_is_unreachable(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_mismatch_is_reported_while_the_peer_is_unreachable(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, zone, telemetry = fleet.root, fleet.add_controller("zone"), RecordingTelemetry()
     create_policy(zone, "zone/sip")
     with merge_bug(root.id), continuous_writes(zone, interval_s=0.2):
@@ -226,9 +219,7 @@ def test_an_air_gap_is_verified_although_both_sides_write_between_bundles(fleet:
     assert_both_verified(root, zone, since_s=start_s)
 
 
-def test_events_that_the_peer_rejects_are_reported(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_events_that_the_peer_rejects_are_reported(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, (zone, sync) = fleet.root, add_zone(fleet, "link")
     monkeypatch.setattr("controller.sync.driver.receive_on_link", lambda *_: Receipt.QUARANTINED)
     create_policy(zone, "zone/sip")
@@ -266,9 +257,7 @@ def test_the_verification_time_is_unknown_after_the_clock_is_set_back(fleet: Fle
     assert not verification(root, zone).HasField("verify_time")
 
 
-def test_a_former_leader_shows_no_verdict_until_it_leads_again(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_former_leader_shows_no_verdict_until_it_leads_again(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     lease_lost, may_lead, campaign = asyncio.Event(), asyncio.Event(), SqliteLog.campaign
 
     async def campaign_later(log: SqliteLog, name: str, ttl_s: float) -> object:
@@ -278,9 +267,7 @@ def test_a_former_leader_shows_no_verdict_until_it_leads_again(
 
     telemetry = RecordingTelemetry()
     monkeypatch.setattr("controller.app.start_telemetry", lambda _: telemetry)
-    monkeypatch.setattr(
-        "controller.eventlog.sqlite_log.SqliteLeadershipLease.lost", lambda _: lease_lost.wait()
-    )
+    monkeypatch.setattr("controller.eventlog.sqlite_log.SqliteLeadershipLease.lost", lambda _: lease_lost.wait())
     root, (zone, sync) = fleet.root, add_zone(fleet, "bundles")
     create_policy(root, "global/sip")
     with merge_bug(zone.id):
@@ -364,9 +351,7 @@ def test_a_data_policy_that_starts_during_an_export_raises_no_alarm(
 
 
 @pytest.mark.parametrize("remedy", ["replay", "revocation"])
-def test_the_root_reports_a_mismatch_between_a_region_and_its_zone(
-    fleet: Fleet, remedy: str
-) -> None:
+def test_the_root_reports_a_mismatch_between_a_region_and_its_zone(fleet: Fleet, remedy: str) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     create_policy(root, "global/sip")

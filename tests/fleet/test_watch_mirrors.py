@@ -15,16 +15,10 @@ from tests.fleet.replication import open_conflicts
 from tools.lab.stubs import Stub
 
 REQUESTS: dict[str, tuple[Any, Any]] = {
-    "Nodes": (
-        node_pb2.WatchNodesRequest(),
-        node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL),
-    ),
+    "Nodes": (node_pb2.WatchNodesRequest(), node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL)),
     "Policies": (policy_pb2.WatchPoliciesRequest(), policy_pb2.ListPoliciesRequest()),
     "Rollouts": (rollout_pb2.WatchRolloutsRequest(), rollout_pb2.ListRolloutsRequest()),
-    "Conflicts": (
-        conflict_pb2.WatchConflictsRequest(include_resolved=True),
-        conflict_pb2.ListConflictsRequest(),
-    ),
+    "Conflicts": (conflict_pb2.WatchConflictsRequest(include_resolved=True), conflict_pb2.ListConflictsRequest()),
 }
 
 
@@ -115,9 +109,7 @@ def change_fleet(fleet: Fleet, zone: Controller) -> Iterator[str]:
     fleet.advance(seconds=90)
     [conflict] = open_conflicts(root)
     yield "conflict and confirmation"
-    root.api.RestoreConflictValue(
-        conflict_pb2.RestoreConflictValueRequest(name=conflict.name, controller=root.id)
-    )
+    root.api.RestoreConflictValue(conflict_pb2.RestoreConflictValueRequest(name=conflict.name, controller=root.id))
     yield "resolution"
     for command in (
         "delete policy zone/sip --yes",
@@ -158,11 +150,7 @@ def test_mirrors_match_lists(fleet: Fleet) -> None:
     zone_user = Stub(zone.channel(fleet.add_user("zoe", "viewer", "zone")))
     fleet.advance(seconds=5)
 
-    check_mirrors(
-        fleet,
-        change_fleet(fleet, zone),
-        [(root.api, "global", True), (zone_user, "zone", False)],
-    )
+    check_mirrors(fleet, change_fleet(fleet, zone), [(root.api, "global", True), (zone_user, "zone", False)])
 
 
 def test_mirrors_follow_a_zone_to_another_region(fleet: Fleet) -> None:
@@ -176,9 +164,7 @@ def test_mirrors_follow_a_zone_to_another_region(fleet: Fleet) -> None:
         fleet.root.ctl("federation move zone --new-parent region-b --as zone-b")
         yield "move"
 
-    check_mirrors(
-        fleet, move_zone(), [(fleet.root.api, region, True) for region in ("region-a", "region-b")]
-    )
+    check_mirrors(fleet, move_zone(), [(fleet.root.api, region, True) for region in ("region-a", "region-b")])
 
 
 def test_mirrors_follow_the_deletion_of_a_domain(fleet: Fleet) -> None:

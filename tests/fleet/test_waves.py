@@ -33,9 +33,7 @@ def test_waves_keep_their_order_in_a_maintenance_window(sites: Sites) -> None:
     status = sites.ctl("rollout status global/sip").out
     assert (lab.version, sites.get_state()) == ("2.0", "RUNNING")
     assert re.search(rf"pilot: 1 node waiting, such as pilot until \S+T{window[:5]}:00Z", status)
-    assert (
-        f"domains/zone allows changes only during {window}; to proceed without this wave" in status
-    )
+    assert f"domains/zone allows changes only during {window}; to proceed without this wave" in status
     assert not sites.fleet.root.attention("ROLLOUT_BLOCKED")
 
     sites.wait_until(lambda: pilot.restarts)
@@ -73,9 +71,7 @@ def test_production_is_not_the_canary_while_the_lab_awaits_its_window(
     assert production.versions == []
 
 
-def test_a_filter_that_matches_no_node_stalls_until_the_suggested_command_is_run(
-    sites: Sites,
-) -> None:
+def test_a_filter_that_matches_no_node_stalls_until_the_suggested_command_is_run(sites: Sites) -> None:
     production = sites.add_node("n1")
     sites.start(LAB)
 
@@ -188,13 +184,9 @@ def test_a_node_counts_as_updated_only_while_it_reports_the_revision(
     assert f"updated: {updated_count}/3" in sites.ctl("rollout status global/sip").err
 
 
-def test_nodes_that_a_tag_adds_to_a_bad_release_respect_its_budget_and_pause_it(
-    sites: Sites,
-) -> None:
+def test_nodes_that_a_tag_adds_to_a_bad_release_respect_its_budget_and_pause_it(sites: Sites) -> None:
     first, second = sites.add_node("n1"), sites.add_node("n2")
-    sites.ctl(
-        "create policy global/trial --node-tag trial --version sip=2.0-bad --max-unavailable 1 --yes"
-    )
+    sites.ctl("create policy global/trial --node-tag trial --version sip=2.0-bad --max-unavailable 1 --yes")
     sites.wait_until(lambda: sites.get_state("global/trial") == "COMPLETED")
 
     for daemon in (first, second):

@@ -5,37 +5,23 @@ from __future__ import annotations
 from pathlib import Path
 
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import (
-    controller_pb2,
-    node_pb2,
-)
+from souverix.v1 import controller_pb2, node_pb2
 from souverix.v1.child_limit_pb2 import LIMITED_DATA_REPORTS
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import (
-    create_policy,
-    only_peer,
-    policies,
-)
+from tests.fleet.replication import create_policy, only_peer, policies
 
 
 def write_revisions(zone: Controller, revisions: range) -> None:
     """Writes node configurations of 4 kB each, which is much more than their audit entries."""
     node = node_pb2.Node(name="nodes/edge-1")
     for number in revisions:
-        node.desired_state.components["app"].configuration.update(
-            {"revision": number, "padding": "x" * 4000}
-        )
+        node.desired_state.components["app"].configuration.update({"revision": number, "padding": "x" * 4000})
         zone.api.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
 
 
 def revision(at: Controller) -> int:
-    return int(
-        at.node("edge-1")
-        .desired_state.components["app"]
-        .configuration.fields["revision"]
-        .number_value
-    )
+    return int(at.node("edge-1").desired_state.components["app"].configuration.fields["revision"].number_value)
 
 
 def test_a_flooding_zone_is_throttled_but_its_policies_still_arrive(fleet: Fleet) -> None:
@@ -73,9 +59,7 @@ def test_a_flooding_zone_is_throttled_but_its_policies_still_arrive(fleet: Fleet
     assert not only_peer(zone).limit_waits
 
 
-def test_restricted_data_is_omitted_upstream_with_an_explanation(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_restricted_data_is_omitted_upstream_with_an_explanation(fleet: Fleet, tmp_path: Path) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.use_local_admin(zone)
     explanation = "restricted to zone by its data policy"
@@ -94,20 +78,12 @@ def test_restricted_data_is_omitted_upstream_with_an_explanation(
     zone.ctl("set domain zone --restrict-data blobs")
     fleet.advance(seconds=10)
     zone.send_bundle(root, "--full")
-    get_blob = (
-        "get",
-        "blob",
-        root.node("edge-1").inventory.blobs[0].digest,
-        "--out",
-        tmp_path / "blob",
-    )
+    get_blob = ("get", "blob", root.node("edge-1").inventory.blobs[0].digest, "--out", tmp_path / "blob")
     assert "restricted to domain zone by a data policy" in root.ctl(*get_blob, code=3).err
     zone.ctl(*get_blob)
 
 
-def test_exporting_a_restricted_payload_is_rejected_and_audited(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_exporting_a_restricted_payload_is_rejected_and_audited(fleet: Fleet, tmp_path: Path) -> None:
     zone, payload = fleet.add_controller("zone"), tmp_path / "firmware.bin"
     fleet.use_local_admin(zone)
     payload.write_bytes(b"firmware")
@@ -115,8 +91,5 @@ def test_exporting_a_restricted_payload_is_rejected_and_audited(
     zone.ctl("create payload", payload)
 
     export = ("bundle", "export", "--to", fleet.root.id, "--out", tmp_path / "stick")
-    assert (
-        "DATA_RESTRICTED"
-        in zone.ctl(*export, "--with-payload", sha256_digest(b"firmware"), code=5).err
-    )
+    assert "DATA_RESTRICTED" in zone.ctl(*export, "--with-payload", sha256_digest(b"firmware"), code=5).err
     assert "DATA_RESTRICTED" in zone.ctl("get audit -o json").out

@@ -14,9 +14,7 @@ from tools.benchmarks.growth.simulated_region import SimulatedRegion
 from tools.benchmarks.growth.simulated_zone import ZoneConfig
 
 
-def add_regions(
-    fleet: Fleet, *, regions: int, zones: int, nodes_per_zone: int = 1
-) -> list[SimulatedRegion]:
+def add_regions(fleet: Fleet, *, regions: int, zones: int, nodes_per_zone: int = 1) -> list[SimulatedRegion]:
     """Adds `region-0`, `region-1` and so on, and divides the zones `z0000`, `z0001` and so on among them.
 
     Of every 50 zones, number 3 is partitioned, number 5 has a failed node, and number 7 has a drifting node. The

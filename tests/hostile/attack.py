@@ -118,10 +118,7 @@ def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
     found: dict[str, Attacked] = {}
     for name, kind in KINDS.items():
         count = max(1, round(kind.cases * share))
-        with (
-            tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path,
-            kind.target(Path(path)) as target,
-        ):
+        with tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path, kind.target(Path(path)) as target:
             found[name] = attack(name, target, seed, count)
         say(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
     took_s = sum(each.took_s for each in found.values())
@@ -159,9 +156,7 @@ def attack(name: str, target: Target, seed: int, count: int) -> Attacked:
         attacked.outcomes[outcome] += 1
     attacked.after_mib = target.resident_mib()
     if attacked.after_mib - attacked.before_mib > MAX_GROWTH_MIB:
-        raise Harmed(
-            f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB"
-        )
+        raise Harmed(f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB")
     return attacked
 
 

@@ -41,14 +41,9 @@ BOMB_BYTES = 256 * 1024 * 1024
 @contextmanager
 def bundles(directory: Path) -> Iterator[Bundles]:
     """Runs a region, and makes a bundle of its zone."""
-    with LocalFederation(
-        directory / "federation", plans("manual"), setup=Setup.PLAINTEXT
-    ) as federation:
+    with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
         genuine = exported(federation)
-        with (
-            region_from_before(federation),
-            grpc.insecure_channel(federation.address(REGION)) as channel,
-        ):
+        with region_from_before(federation), grpc.insecure_channel(federation.address(REGION)) as channel:
             yield Bundles(federation, channel, genuine)
 
 
@@ -123,9 +118,7 @@ class Bundles:
 
     def _import(self, data: bytes, *, check_only: bool) -> str:
         requests = [
-            controller_pb2.ImportBundleRequest(
-                data=data[at : at + PIECE_BYTES], check_only=check_only
-            )
+            controller_pb2.ImportBundleRequest(data=data[at : at + PIECE_BYTES], check_only=check_only)
             for at in range(0, len(data), PIECE_BYTES)
         ]
         result = None
@@ -173,14 +166,10 @@ def _parts(data: bytes) -> object:
     return head, signed.manifest, signed.key_id, signed.signature, _segments_of(data)
 
 
-def _signed(
-    manifest: bundle_pb2.Manifest, segments: bytes, signer: Ed25519Signer, key_id: str = ""
-) -> bytes:
+def _signed(manifest: bundle_pb2.Manifest, segments: bytes, signer: Ed25519Signer, key_id: str = "") -> bytes:
     said = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said,
-        key_id=key_id or signer.key_id,
-        signature=signer.sign(encode_for_signing(said)),
+        manifest=said, key_id=key_id or signer.key_id, signature=signer.sign(encode_for_signing(said))
     ).SerializeToString()
     return header(len(signed)) + signed + segments
 
@@ -242,9 +231,7 @@ def _encrypted(manifest: bundle_pb2.Manifest) -> None:
 
 
 def _roots_of_strangers(manifest: bundle_pb2.Manifest) -> None:
-    manifest.root_chain.append(
-        sign_succession([], bytes(32), Ed25519Signer.generate(), Ed25519Signer.generate())
-    )
+    manifest.root_chain.append(sign_succession([], bytes(32), Ed25519Signer.generate(), Ed25519Signer.generate()))
 
 
 def _roots_unsigned(manifest: bundle_pb2.Manifest) -> None:

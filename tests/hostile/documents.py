@@ -53,19 +53,11 @@ class _Evidence(InProcess):
         key = self._signer._private_key.public_key()
         entry = artifact_pb2.TrustedSigner(
             name="build-system",
-            public_key_pem=key.public_bytes(
-                Encoding.PEM, PublicFormat.SubjectPublicKeyInfo
-            ).decode(),
+            public_key_pem=key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode(),
             uses=uses,
         )
         demands = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE, artifact_pb2.REQUIREMENT_SBOM})
-        self._trust = SupplyTrust(
-            "zone",
-            (read_signer(entry),),
-            demands,
-            0,
-            "sha256:trust",
-        )
+        self._trust = SupplyTrust("zone", (read_signer(entry),), demands, 0, "sha256:trust")
         self._sbom = _document(_components(4))
         self._envelopes = [
             self._enveloped("https://slsa.dev/provenance/v1", _PROVENANCE),
@@ -193,15 +185,12 @@ class _Sboms(_Evidence):
 
 
 def _document(components: Sequence[Any]) -> bytes:
-    return json.dumps(
-        {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}
-    ).encode()
+    return json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}).encode()
 
 
 def _components(count: int) -> list[dict[str, Any]]:
     return [
-        {"type": "library", "name": f"c{n}", "version": "1", "purl": f"pkg:deb/debian/c{n}@1"}
-        for n in range(count)
+        {"type": "library", "name": f"c{n}", "version": "1", "purl": f"pkg:deb/debian/c{n}@1"} for n in range(count)
     ]
 
 
@@ -220,9 +209,7 @@ class _Issued(InProcess):
         self._zone = _below(self._root, "edge-zone-a1")
         self._key = new_tls_key()
 
-    def _leaf(
-        self, authority: IssuingCa, at: datetime = NOW, lifetime: timedelta | None = None
-    ) -> x509.Certificate:
+    def _leaf(self, authority: IssuingCa, at: datetime = NOW, lifetime: timedelta | None = None) -> x509.Certificate:
         name = f"{authority.identity.domain}-control"
         return authority.issue(self._key.public_key(), Kind.CONTROLLER, name, at, lifetime=lifetime)
 
@@ -311,9 +298,7 @@ def _ders(pem: bytes) -> object:
     """Returns the certificates in DER, without the text around them."""
     blocks = pem.split(b"-----BEGIN CERTIFICATE-----")[1:]
     try:
-        ders = [
-            base64.b64decode(each.partition(b"-----END CERTIFICATE-----")[0]) for each in blocks
-        ]
+        ders = [base64.b64decode(each.partition(b"-----END CERTIFICATE-----")[0]) for each in blocks]
     except binascii.Error:
         return pem
     return ders or pem
@@ -351,6 +336,4 @@ class _Requests(InProcess):
         return verify_csr(original) == self._key.public_key()
 
 
-envelopes, sboms, certificates, chains, requests = map(
-    made, (_Envelopes, _Sboms, _Certificates, _Chains, _Requests)
-)
+envelopes, sboms, certificates, chains, requests = map(made, (_Envelopes, _Sboms, _Certificates, _Chains, _Requests))

@@ -130,11 +130,7 @@ def _chunk(sign: Callable[[int, bytes], bytes]) -> nodelink_pb2.ReplayChunk:
     for raw in reports:
         head = chain_next(head, raw)
     return nodelink_pb2.ReplayChunk(
-        number=1,
-        first_sequence=1,
-        reports=reports,
-        chain_hash=head,
-        signature=_KEY.sign(sign(len(reports), head)),
+        number=1, first_sequence=1, reports=reports, chain_hash=head, signature=_KEY.sign(sign(len(reports), head))
     )
 
 
@@ -197,14 +193,7 @@ def _noise(data: bytes, chance: random.Random) -> bytes:
     return chance.randbytes(chance.randint(0, len(data)))
 
 
-_BYTE_MUTATIONS = {
-    "flip": _flip,
-    "cut": _cut,
-    "drop": _drop,
-    "insert": _insert,
-    "repeat": _repeat,
-    "noise": _noise,
-}
+_BYTE_MUTATIONS = {"flip": _flip, "cut": _cut, "drop": _drop, "insert": _insert, "repeat": _repeat, "noise": _noise}
 
 
 # Forged chunks by somebody who knows the protocol but has no key. The hash chain is recomputed.
@@ -262,10 +251,7 @@ _CHUNK_MUTATIONS: dict[str, Callable[[nodelink_pb2.ReplayChunk, random.Random], 
 
 
 def _mutated_chunk(
-    kind: str,
-    original: bytes,
-    mutate: Callable[[nodelink_pb2.ReplayChunk, random.Random], None],
-    chance: random.Random,
+    kind: str, original: bytes, mutate: Callable[[nodelink_pb2.ReplayChunk, random.Random], None], chance: random.Random
 ) -> bytes:
     message: relay_pb2.RelayLinkServiceConnectRequest | nodelink_pb2.ConnectRequest
     if kind == "deposit":
@@ -344,9 +330,7 @@ def _judge_deposit(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
         return "NOT_TAKEN"
     if not batch.signature:
         return "SIGNATURE_INVALID"
-    return _judge_chunk(
-        batch, _is_batch_signed, deposit.source, deposit.node, int(batch.first_sequence)
-    )
+    return _judge_chunk(batch, _is_batch_signed, deposit.source, deposit.node, int(batch.first_sequence))
 
 
 def content(chunk: nodelink_pb2.ReplayChunk) -> tuple[list[bytes], int]:

@@ -93,10 +93,7 @@ class _Newcomers(InProcess):
         self._secrets = {name: hashlib.sha256(name.encode()).digest() for name in _TOKENS}
         thread.run(self._give_out())
         self._request = new_csr(new_tls_key())
-        self.originals: Sequence[bytes] = [
-            self._asked("spent", "edge-7"),
-            self._asked("open", "edge-8"),
-        ]
+        self.originals: Sequence[bytes] = [self._asked("spent", "edge-7"), self._asked("open", "edge-8")]
         if self._answer(self.originals[0]) != "ACCEPTED":
             raise AssertionError("the first machine was not let in")
 
@@ -121,12 +118,7 @@ class _Newcomers(InProcess):
             proposal.write(DOMAIN, subject, JOIN_TOKEN, record, principal="user:operator")
 
     def _asked(
-        self,
-        name: str,
-        node: str,
-        request: bytes | None = None,
-        domain: str = DOMAIN,
-        secret: bytes | None = None,
+        self, name: str, node: str, request: bytes | None = None, domain: str = DOMAIN, secret: bytes | None = None
     ) -> bytes:
         token = tokens.format_token(domain, name, secret or self._secrets[name])
         asked = Request(token=token, node=node, request=request or self._request)
@@ -153,14 +145,7 @@ class _Newcomers(InProcess):
             yield self._asked("open", "edge-8", request)
         yield from self._spoiled_fields()
         genuine = Request.FromString(self.originals[1])
-        for token in (
-            "",
-            ".",
-            "." * DEEP,
-            genuine.token.upper(),
-            genuine.token + "\n",
-            "a" * 10**7,
-        ):
+        for token in ("", ".", "." * DEEP, genuine.token.upper(), genuine.token + "\n", "a" * 10**7):
             yield Request(token=token, node="edge-8", request=self._request).SerializeToString()
         yield b""
 
@@ -197,9 +182,7 @@ class _Newcomers(InProcess):
         number = next(self._hosts)
         host = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
         try:
-            self._thread.run(
-                self._service.enroll(asked, Caller("user:anonymous", f"ipv4:{host}:1"))
-            )
+            self._thread.run(self._service.enroll(asked, Caller("user:anonymous", f"ipv4:{host}:1")))
         except (EnrollmentRejected, InvalidWrite, ClientRejected) as error:
             return error.reason
         return "ACCEPTED"
@@ -208,9 +191,7 @@ class _Newcomers(InProcess):
         """Decides as the service does, but writes nothing, because an open token would be used up."""
         asked = Request.FromString(original)
         key = verify_csr(asked.request)
-        newcomer = TokenApplicant(
-            asked.node, tokens.parse_token(asked.token), public_key_hash(key), "here"
-        )
+        newcomer = TokenApplicant(asked.node, tokens.parse_token(asked.token), public_key_hash(key), "here")
 
         def certificate(kind: Kind) -> bytes:
             return to_der(self._issuer.issue(key, kind, asked.node))
@@ -243,9 +224,7 @@ _TOKENS = {
 def newcomers(directory: Path) -> Iterator[_Newcomers]:
     """Runs the controller of a root domain that enrolls machines."""
     plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
-    layout = LocalFederation(
-        directory / "federation", [plan], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN]
-    )
+    layout = LocalFederation(directory / "federation", [plan], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN])
     layout.lay_out()
     thread = _Thread()
     alive = assemble(load_config(layout.config_path(DOMAIN)))

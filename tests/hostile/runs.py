@@ -49,9 +49,7 @@ READ_BYTES = 1024 * 1024
 @contextmanager
 def runs(directory: Path) -> Iterator[Runs]:
     """Reads the log of a region, and the zone's runs that follow."""
-    with LocalFederation(
-        directory / "federation", plans("manual"), setup=Setup.PLAINTEXT
-    ) as federation:
+    with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
         genuine = exported(federation)
         with region_from_before(federation):
             commits = asyncio.run(_log_of(federation))
@@ -100,9 +98,7 @@ class Runs:
     def is_same(self, data: bytes, original: bytes) -> bool:
         """Compares stream, numbers, events and signature. Unknown fields have no meaning."""
         try:
-            return _said(event_pb2.Run.FromString(data)) == _said(
-                event_pb2.Run.FromString(original)
-            )
+            return _said(event_pb2.Run.FromString(data)) == _said(event_pb2.Run.FromString(original))
         except DecodeError:
             return False
 
@@ -136,9 +132,7 @@ class Runs:
     def _why_refused(self, run: event_pb2.Run) -> str:
         state, stream = self._state, stream_from_message(run.stream)
         head = StreamHead(state.received(stream), state.chain_hash(stream))
-        return check_received_run(
-            self._peer, self._identity.origin, stream, run, head, state, None, wall_ms=0
-        ).reason
+        return check_received_run(self._peer, self._identity.origin, stream, run, head, state, None, wall_ms=0).reason
 
     def is_genuine(self, original: bytes) -> bool:
         """Applies the run, and restores the state."""
@@ -269,8 +263,6 @@ def _resealed(run: event_pb2.Run, signer: Ed25519Signer, key_id: str) -> bytes:
     stream = stream_from_message(run.stream)
     wrong = event_pb2.Run()
     wrong.CopyFrom(run)
-    wrong.seal.CopyFrom(
-        seal(signer, stream, run.seal.sequence, extend_chain(chain_start(stream), run.events))
-    )
+    wrong.seal.CopyFrom(seal(signer, stream, run.seal.sequence, extend_chain(chain_start(stream), run.events)))
     wrong.seal.key_id = key_id
     return wrong.SerializeToString()

@@ -93,19 +93,13 @@ def _course(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRequest
     if not links.is_proof(hello, requests[1].proof):
         session.transition(SessionTrigger.REJECTED)
         return "PROOF_FAILED"
-    session.transition(
-        SessionTrigger.PROVED_WITH_BACKLOG
-        if count_backlog(hello, 0)
-        else SessionTrigger.PROVED_IN_SYNC
-    )
+    session.transition(SessionTrigger.PROVED_WITH_BACKLOG if count_backlog(hello, 0) else SessionTrigger.PROVED_IN_SYNC)
     session.transition(SessionTrigger.SLOT_GRANTED)
     return _backlog(session, hello, requests[2:])
 
 
 def _backlog(
-    session: NodeSession,
-    hello: nodelink_pb2.AgentHello,
-    requests: Sequence[nodelink_pb2.ConnectRequest],
+    session: NodeSession, hello: nodelink_pb2.AgentHello, requests: Sequence[nodelink_pb2.ConnectRequest]
 ) -> str:
     staging = StagedBacklog(hello.node, hello.source, 1)
     for request in requests:
@@ -122,9 +116,7 @@ def _backlog(
                 links.check_end(staging, chunk)
                 session.transition(SessionTrigger.END_VERIFIED)
                 session.transition(
-                    SessionTrigger.MORE_BACKLOG
-                    if chunk.remaining_reports
-                    else SessionTrigger.BACKLOG_APPLIED
+                    SessionTrigger.MORE_BACKLOG if chunk.remaining_reports else SessionTrigger.BACKLOG_APPLIED
                 )
         except BacklogViolation as violation:
             session.transition(SessionTrigger.VIOLATION)

@@ -24,9 +24,7 @@ ROOT, ZONE, NODE = "global", "zone", "edge-1"
 
 
 @pytest.fixture
-def federation(
-    etcd_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[LocalFederation]:
+def federation(etcd_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalFederation]:
     """The running controllers. `etcd_binary` skips the test if there is no usable etcd."""
     monkeypatch.setattr("tools.lab.federation.start_process", forked_programs.start_process)
     plans = [DomainPlan(ROOT, log="embedded"), DomainPlan(ZONE, ROOT, log="etcd", replicas=2)]
@@ -43,15 +41,7 @@ def test_node_remains_manageable_after_the_leader_is_killed(federation: LocalFed
     def create_policy(name: str) -> None:
         """Retries while there is no leader. The request id makes that safe."""
         eventually(
-            lambda: zone(
-                "create",
-                "policy",
-                f"{ZONE}/{name}",
-                "--config",
-                f"app:{name}=1",
-                "--request-id",
-                name,
-            )
+            lambda: zone("create", "policy", f"{ZONE}/{name}", "--config", f"app:{name}=1", "--request-id", name)
         )
 
     def assert_zone_leader(replica: int) -> None:

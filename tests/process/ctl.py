@@ -39,19 +39,11 @@ class Ctl:
 
     @classmethod
     def at(
-        cls,
-        federation: LocalFederation,
-        domain: str,
-        user: str = OPERATOR,
-        of: str = "",
-        **environment: str,
+        cls, federation: LocalFederation, domain: str, user: str = OPERATOR, of: str = "", **environment: str
     ) -> Ctl:
         """Returns the program as a user runs it against a domain. See `LocalFederation.context`."""
         context = federation.context(domain, user, of)
-        defaults = {
-            "SOUVERIX_PRINCIPAL": context.principal,
-            "SOUVERIX_TIMEOUT": f"{DEADLINE_S:.0f}s",
-        }
+        defaults = {"SOUVERIX_PRINCIPAL": context.principal, "SOUVERIX_TIMEOUT": f"{DEADLINE_S:.0f}s"}
         if context.tls:
             defaults["SOUVERIX_TLS"] = context.tls
         return cls(context.server, **defaults | environment)

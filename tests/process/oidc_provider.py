@@ -58,9 +58,7 @@ class OidcProvider:
                         self._answer(provider.keys.key_set().decode())
                     case "/authorize" if "user" not in query:
                         fields = "".join(FIELD.format(*map(escape, pair)) for pair in query.items())
-                        self._answer(
-                            f"<form>{fields}<input name=user><button>Enter</button></form>"
-                        )
+                        self._answer(f"<form>{fields}<input name=user><button>Enter</button></form>")
                     case "/authorize":
                         self.send_response(302)
                         self.send_header("Location", provider.sign_in(query))
@@ -70,9 +68,7 @@ class OidcProvider:
                 text = self.rfile.read(int(self.headers["Content-Length"])).decode()
                 authorization = self.headers.get("Authorization", "")
                 issued = provider.issue(dict(parse_qsl(text)), authorization)
-                self._answer(
-                    json.dumps(issued or {"error": "invalid_grant"}), 200 if issued else 400
-                )
+                self._answer(json.dumps(issued or {"error": "invalid_grant"}), 200 if issued else 400)
 
             def _answer(self, text: str, status: int = 200) -> None:
                 self.send_response(status)

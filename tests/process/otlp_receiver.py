@@ -113,7 +113,4 @@ def _spans(request: Any) -> Iterator[SeenSpan]:
 
 
 def _texts(attributes: Any) -> dict[str, str]:
-    return {
-        each.key: str(getattr(each.value, each.value.WhichOneof("value") or "string_value"))
-        for each in attributes
-    }
+    return {each.key: str(getattr(each.value, each.value.WhichOneof("value") or "string_value")) for each in attributes}

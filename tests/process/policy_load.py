@@ -25,9 +25,7 @@ class PolicyLoad:
         self.unexpected: list[grpc.RpcError] = []
         self._domain = domain
         self._stop = threading.Event()
-        self._clients = [
-            federation.clients(domain, n + 1) for n in range(federation.plan(domain).replicas)
-        ]
+        self._clients = [federation.clients(domain, n + 1) for n in range(federation.plan(domain).replicas)]
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> PolicyLoad:

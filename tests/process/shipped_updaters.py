@@ -27,9 +27,7 @@ echo 'deb [trusted=yes] file:/repository ./' > /etc/apt/sources.list
 
 def updater_behind(site: Site, name: str, *command: str) -> str:
     """Returns a program that calls a shipped updater through a command."""
-    copies = shutil.copytree(
-        BUILTIN_UPDATERS_DIR, site.federation.directory / f"{site.domain}-updaters"
-    )
+    copies = shutil.copytree(BUILTIN_UPDATERS_DIR, site.federation.directory / f"{site.domain}-updaters")
     program = copies / "behind"
     program.write_text(f'#!/bin/sh\nexec {shlex.join([*command, str(copies / name)])} "$1"\n')
     program.chmod(0o755)

@@ -84,10 +84,7 @@ class Fleet:
         """What the node told, as the top knows it, oldest first."""
         request = node_pb2.ListEventsRequest(node=NODE, aspects=["local_event"], page_size=1000)
         found = self.top.stub.ListEvents(request, timeout=DEADLINE_S).events
-        return [
-            ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent())
-            for e in reversed(found)
-        ]
+        return [ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent()) for e in reversed(found)]
 
     def signal_agent(self, number: signal.Signals, node: str = NODE) -> None:
         self.federation.processes[f"agent/{node}"].process.send_signal(number)
@@ -115,9 +112,7 @@ class Fleet:
     def issue(self, node: str = NODE, ttl_s: float = 60, **fields: Any) -> str:
         """Issues a command at the top; its name. A ping unless `fields` say otherwise."""
         fields.setdefault("action", command_pb2.Action(ping=command_pb2.Ping(payload="hello")))
-        request = command_pb2.IssueCommandRequest(
-            targets=command_pb2.Targets(nodes=[node]), **fields
-        )
+        request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node]), **fields)
         request.ttl.FromMilliseconds(int(ttl_s * 1000))
         issued = self.top.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
         return str(issued.command.name)
@@ -185,9 +180,7 @@ def test_root_shows_the_hosts_inventory(fleet: Fleet) -> None:
     twin = fleet.node()
     assert twin is not None
     inventory = twin.inventory
-    memory = dict(
-        line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines() if ":" in line
-    )
+    memory = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines() if ":" in line)
     assert inventory.memory_bytes == int(memory["MemTotal"].split()[0]) * 1024
     assert inventory.cpu.logical_processors == os.cpu_count()
     assert inventory.architecture == platform.machine()
@@ -201,9 +194,7 @@ def test_applied_configuration_is_persisted_and_reported(fleet: Fleet) -> None:
     document = struct_pb2.Struct()
     document.update({"log": {"level": "debug"}})
     action = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(
-            components={"app": command_pb2.ApplyComponent(document=document)}
-        )
+        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
     )
     delivery = fleet.wait_for(fleet.issue(action=action), State.DELIVERY_STATE_SUCCEEDED)
     kept = fleet.federation.directory / f"agent-{NODE}" / "config" / "app.json"
@@ -238,9 +229,7 @@ def test_offline_reports_arrive_once_and_in_order(fleet: Fleet) -> None:
 
     wait_until(has_all_once, "each report once at the top")
     assert all(numbers == sorted(numbers) for numbers in fleet.reports().values())
-    wait_until(
-        lambda: fleet.status()["backlog"]["waiting"] <= 2, "the backlog acknowledged to the node"
-    )
+    wait_until(lambda: fleet.status()["backlog"]["waiting"] <= 2, "the backlog acknowledged to the node")
 
 
 def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> None:
@@ -269,9 +258,7 @@ def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> 
 def _reports_refused(fleet: Fleet) -> bool:
     path = fleet.federation.directory / f"agent-{NODE}" / "agent.db"
     with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
-        [count] = database.execute(
-            "SELECT COUNT(*) FROM report WHERE kind = 'event souverix-node'"
-        ).fetchone()
+        [count] = database.execute("SELECT COUNT(*) FROM report WHERE kind = 'event souverix-node'").fetchone()
     return bool(count)
 
 
@@ -279,9 +266,7 @@ def _count(fleet: Fleet) -> int:
     return sum(map(len, fleet.reports().values()))
 
 
-def test_agent_starts_from_persisted_state_without_a_controller(
-    fleet: Fleet,
-) -> None:
+def test_agent_starts_from_persisted_state_without_a_controller(fleet: Fleet) -> None:
     fleet.link.cut()
     fleet.federation.processes[f"agent/{NODE}"].stop()
     before = fleet.status()
@@ -292,11 +277,7 @@ def test_agent_starts_from_persisted_state_without_a_controller(
         "reports while no controller answers",
     )
     now = fleet.status()
-    assert (now["source"], now["domain"], now["fence"]) == (
-        before["source"],
-        before["domain"],
-        before["fence"],
-    )
+    assert (now["source"], now["domain"], now["fence"]) == (before["source"], before["domain"], before["fence"])
     assert now["config"] == before["config"]
     assert now["backlog"]["numbered"] == numbered
     fleet.link.heal()
@@ -331,9 +312,7 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
     log.write_text("all is well\n")
     settings.write_text(f'logs = ["{log}"]\n')
     process = fleet.federation.start_agent(ZONE, "host-9", "--config", str(settings))
-    wait_until(
-        lambda: _has_inventory(fleet, "host-9"), "the restarting host's inventory at the top"
-    )
+    wait_until(lambda: _has_inventory(fleet, "host-9"), "the restarting host's inventory at the top")
 
     restart = command_pb2.Action(restart=command_pb2.Restart())
     command = fleet.issue("host-9", action=restart, semantics=AT_MOST_ONCE)
@@ -342,9 +321,7 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
     assert process.log_path.read_text().count(" agent_started ") == 2
 
     collect = command_pb2.Action(collect_logs=command_pb2.CollectLogs())
-    answer = fleet.wait_for(
-        fleet.issue("host-9", action=collect), State.DELIVERY_STATE_SUCCEEDED
-    ).output
+    answer = fleet.wait_for(fleet.issue("host-9", action=collect), State.DELIVERY_STATE_SUCCEEDED).output
 
     def download() -> bytes:
         request = node_pb2.DownloadBlobRequest(digest=str(answer["digest"]))
@@ -417,9 +394,7 @@ def test_closed_enrollment_accepts_only_known_nodes(fleet: Fleet) -> None:
     fleet.federation.processes["agent/host-2"].stop()
 
 
-def test_unconfirmed_at_most_once_command_is_indeterminate_after_failover(
-    fleet: Fleet,
-) -> None:
+def test_unconfirmed_at_most_once_command_is_indeterminate_after_failover(fleet: Fleet) -> None:
     fleet.federation.start_controller(ZONE, 2)
     fleet.start_agent("host-3")
     wait_until(lambda: _has_inventory(fleet, "host-3"), "the third host's inventory at the top")

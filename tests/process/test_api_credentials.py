@@ -127,9 +127,7 @@ def test_blocking_watch_outlives_its_certificate(deployment: Deployment) -> None
         replies = client.watch(WatchPoliciesRequest(domain="global"), 2 * DEADLINE_S)
         assert any("renewed credentials" in "".join(notes) for _ in replies)
         (renewal,) = (
-            thread
-            for thread in set(threading.enumerate()) - other_threads
-            if thread.name == "souverix-renewal"
+            thread for thread in set(threading.enumerate()) - other_threads if thread.name == "souverix-renewal"
         )
 
     wait_until(lambda: not renewal.is_alive(), "the end of the renewal thread")
@@ -139,9 +137,7 @@ def test_blocking_watch_outlives_its_token(deployment: Deployment, tmp_path: Pat
     file, notes = tmp_path / "token", list[str]()
     file.touch(0o600)
     file.write_text(deployment.provider.token("watcher", lifetime=SHORT_LIFETIME))
-    context = Context(
-        server=deployment.user_address, ca=str(deployment.roots), token_file=str(file)
-    )
+    context = Context(server=deployment.user_address, ca=str(deployment.roots), token_file=str(file))
 
     with Client(context, notes.append) as client:
         replies = client.watch(WatchPoliciesRequest(domain="global"), 2 * DEADLINE_S)

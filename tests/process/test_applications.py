@@ -22,9 +22,7 @@ ADD = ("--updater", "web=files", "--version", "web=1")
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     """The owner of the node `open` allows applications, that of `shut` does not."""
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
-    allowed = (
-        f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
-    )
+    allowed = f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
     with LocalFederation(tmp_path, [TOP]) as federation:
         federation.start_all()
         with new_site(federation, "site") as site:
@@ -55,17 +53,12 @@ def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Sit
     site.ctl("set", "domain", "site", "--no-observe-only")
     assert site.ctl.run("command", "apply-desired", "shut", "--wait").code
     wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "no drift")
-    assert (
-        "policies/web"
-        in site.ctl("describe", "node", "open", "--why", "components.web.updater", "-o", "json").out
-    )
+    assert "policies/web" in site.ctl("describe", "node", "open", "--why", "components.web.updater", "-o", "json").out
     data.touch()
 
     site.ctl("set", "node", "open", "--tag", "trial")
     site.ctl("set", "domain", "site", "--drift-correction", "correct")
-    removal = site.roll_out(
-        "remove", "--updater", "web=removed", "--node-tag", "trial", "--priority", "1"
-    )
+    removal = site.roll_out("remove", "--updater", "web=removed", "--node-tag", "trial", "--priority", "1")
     removal.reaches("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (False, True)
     site.ctl("delete", "policy", removal.name)
@@ -85,8 +78,6 @@ def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Sit
     addition.reaches("TAIL", succeeded=1, deferred=1)
     assert "is not allowed in the [applications]" in addition.do("status", "-o", "json")
     data.touch()
-    site.roll_out("add", "--updater", "web=removed", "--version", "web=").reaches(
-        "COMPLETED", succeeded=1, unchanged=1
-    )
+    site.roll_out("add", "--updater", "web=removed", "--version", "web=").reaches("COMPLETED", succeeded=1, unchanged=1)
     assert (program.exists(), data.exists()) == (False, True)
     assert (directory / "calls").read_text().splitlines() == ["start web 1", "stop web 1"] * 3

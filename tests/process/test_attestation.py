@@ -51,28 +51,14 @@ healthy_s = 0.5
             "--component-version", "2.0", "--payload", str(new), "--expect-file", f"{program}={new}",
         )  # fmt: skip
         zone("set", "domain", ZONE, "--drift-correction", "correct")
-        zone(
-            "create",
-            "policy",
-            f"{ZONE}/base",
-            "--version",
-            "gateway=2.0",
-            "--config",
-            "gateway:port=1",
-        )
+        zone("create", "policy", f"{ZONE}/base", "--version", "gateway=2.0", "--config", "gateway:port=1")
         wait_until(lambda: version() == "2.0", "the node is updated")
-        wait_until(
-            lambda: "SUCCEEDED" in zone("describe", "node", NODE).out,
-            "the node reports the update as finished",
-        )
+        wait_until(lambda: "SUCCEEDED" in zone("describe", "node", NODE).out, "the node reports the update as finished")
         updated = zone("create", "attestation", NODE, "--wait").out
         assert "UPDATED" in updated
         assert f"{ZONE}/artifacts/gateway-2" in updated
         audited = zone("get", "audit", "-o", "json").out
-        assert (
-            "the update of gateway to version 2.0 changed configuration, files, as declared by"
-            in audited
-        )
+        assert "the update of gateway to version 2.0 changed configuration, files, as declared by" in audited
 
         beside.write_text("mode = open\n")
         failed = zone("create", "attestation", NODE, "--wait", "-o", "json", code=1).json

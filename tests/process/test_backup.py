@@ -7,11 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.v1 import (
-    attention_pb2,
-    policy_pb2,
-    signing_key_pb2,
-)
+from souverix.v1 import attention_pb2, policy_pb2, signing_key_pb2
 from tests.process.ctl import Ctl, run_controller
 from tests.process.policy_load import PolicyLoad, all_policies
 from tests.process.updated_nodes import TOP
@@ -22,15 +18,11 @@ from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 def restore(federation: LocalFederation, backup: Path, domain: str, replica: int = 1) -> None:
     key = federation.directory / "offline" / "backup-key.txt"
-    run_controller(
-        "restore", backup, "--config", federation.config_path(domain, replica), "--key-file", key
-    )
+    run_controller("restore", backup, "--config", federation.config_path(domain, replica), "--key-file", key)
 
 
 @pytest.mark.usefixtures("etcd_binary")
-def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
-    tmp_path: Path,
-) -> None:
+def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(tmp_path: Path) -> None:
     plans = [TOP, DomainPlan("zone", "global", log="embedded", log_budget_mib=1)]
     backups = tmp_path / "backups"
     backups.mkdir()
@@ -42,9 +34,7 @@ def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
             with federation.client("zone") as child, federation.client("global") as parent:
                 key = child.call(signing_key_pb2.PrepareSigningKeyRequest())
                 parent.call(
-                    signing_key_pb2.GrantSigningKeyRequest(
-                        controller=key.controller, public_key=key.public_key
-                    )
+                    signing_key_pb2.GrantSigningKeyRequest(controller=key.controller, public_key=key.public_key)
                 )
             backed_up = set(load.acknowledged)
             ctl("backup", "create", "--out", str(backups))
@@ -54,9 +44,7 @@ def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
         # `durable_at` does not wait for the audit entry, whose loss would fail the verification below.
         root = Ctl.at(federation, "global")
         wait_until(
-            lambda: (
-                "after-backup" in str(root("get", "audit", "--domain", "zone", "-o", "json").json)
-            ),
+            lambda: "after-backup" in str(root("get", "audit", "--domain", "zone", "-o", "json").json),
             "the audit entry at the root",
         )
         federation.processes["global/r1"].stop()
@@ -76,29 +64,19 @@ def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
         def _() -> None:
             for domain in ("global", "zone"):
                 with federation.client(domain) as client:
-                    policies = client.fetch_all(
-                        policy_pb2.ListPoliciesRequest(domain="zone")
-                    ).policies
-                assert {policy.id for policy in policies} == {
-                    *load.acknowledged,
-                    "after-backup",
-                    "after-restore",
-                }
+                    policies = client.fetch_all(policy_pb2.ListPoliciesRequest(domain="zone")).policies
+                assert {policy.id for policy in policies} == {*load.acknowledged, "after-backup", "after-restore"}
             ctl("audit", "verify", "--all-lanes")
 
 
-def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
-    tmp_path: Path, etcd_binary: Path
-) -> None:
+def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(tmp_path: Path, etcd_binary: Path) -> None:
     # This setup has no backup key, and keeps the signing key outside the data directory.
     with LocalFederation(tmp_path, [TOP], setup=Setup.OFFLINE_CA) as federation:
         federation.start_all()
         ctl, backup = Ctl.at(federation, "global"), str(tmp_path / "backup.tar")
         command = ("restore", backup, f"--config={federation.config_path('global')}")
         ctl("create", "policy", "global/before", "--config", "app:a=1")
-        omission = (
-            f"omitted: trust.signing_key ({federation.signing_key('global')} contains secrets"
-        )
+        omission = f"omitted: trust.signing_key ({federation.signing_key('global')} contains secrets"
         assert omission in ctl("backup", "create", "--out", backup).out
         assert "stop the controller first" in run_controller(*command, code=1).err
 
@@ -114,10 +92,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         ctl("get", "policy", "global/before")
         ctl("create", "policy", "global/after", "--config", "app:b=1")
         federation.stop()
-        assert (
-            "commits newer than the backup, so only missing files were restored"
-            in run_controller(*command).out
-        )
+        assert "commits newer than the backup, so only missing files were restored" in run_controller(*command).out
 
         shutil.rmtree(federation.data_dir("global"))
         federation.start_all()
@@ -127,10 +102,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
 
 @pytest.mark.usefixtures("etcd_binary")
 def test_every_replica_is_restored_from_one_backup(tmp_path: Path) -> None:
-    plan, backup = (
-        DomainPlan("global", kind="global", level="global", replicas=2),
-        tmp_path / "backup.tar.age",
-    )
+    plan, backup = (DomainPlan("global", kind="global", level="global", replicas=2), tmp_path / "backup.tar.age")
     with LocalFederation(tmp_path, [plan]) as federation:
         federation.start_all()
         with federation.clients("global") as leader:
@@ -197,13 +169,9 @@ TEST_RESTORE_DEADLINE_S = 10 * DEADLINE_S
 
 
 @pytest.mark.timeout(2 * TEST_RESTORE_DEADLINE_S)
-def test_scheduled_backups_are_test_restored_and_failures_raise_an_attention_item(
-    tmp_path: Path,
-) -> None:
+def test_scheduled_backups_are_test_restored_and_failures_raise_an_attention_item(tmp_path: Path) -> None:
     directory = tmp_path / "backups"
-    overdue = attention_pb2.ListAttentionItemsRequest(
-        kinds=[attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE]
-    )
+    overdue = attention_pb2.ListAttentionItemsRequest(kinds=[attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE])
 
     def only_verified_backup(other_than: Path | None = None) -> Path:
         backups = list(directory.glob("*Z.tar.age"))
@@ -212,9 +180,7 @@ def test_scheduled_backups_are_test_restored_and_failures_raise_an_attention_ite
         return backups[0]
 
     with LocalFederation(tmp_path, [TOP]) as federation, federation.client("global") as client:
-        federation.configure(
-            "global", f'[backup]\ndirectory = "{directory}"\ninterval_h = 0.0005\nkeep = 1'
-        )
+        federation.configure("global", f'[backup]\ndirectory = "{directory}"\ninterval_h = 0.0005\nkeep = 1')
         federation.start_all()
         first = eventually(only_verified_backup, TEST_RESTORE_DEADLINE_S)
         eventually(lambda: only_verified_backup(other_than=first), TEST_RESTORE_DEADLINE_S)
@@ -232,8 +198,4 @@ def test_scheduled_backups_are_test_restored_and_failures_raise_an_attention_ite
         eventually(failure_is_reported, TEST_RESTORE_DEADLINE_S)
 
         settings.write_text(valid)
-        wait_until(
-            lambda: not client.call(overdue).items,
-            "the attention item to clear",
-            TEST_RESTORE_DEADLINE_S,
-        )
+        wait_until(lambda: not client.call(overdue).items, "the attention item to clear", TEST_RESTORE_DEADLINE_S)

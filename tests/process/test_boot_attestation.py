@@ -28,14 +28,7 @@ def release(ctl: Ctl, files: Path) -> None:
     signer = {"name": "release", "public_key_pem": public.decode(), "uses": ["SIGNER_USE_PAYLOAD"]}
     (files / "supply.json").write_text(json.dumps({"signers": [signer]}))
     ctl("set", "supply-policy", ROOT, "-f", f"{files}/supply.json")
-    version = (
-        "--component",
-        "linux",
-        "--component-version",
-        "1",
-        "--payload",
-        f"{files}/vmlinuz-1",
-    )
+    version = ("--component", "linux", "--component-version", "1", "--payload", f"{files}/vmlinuz-1")
     ctl(
         "create", "statement", *version, "--counter", "1", "--signing-key", f"{files}/release.pem",
         "--out", f"{files}/linux-1.json",
@@ -63,9 +56,7 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
         ctl("set", "attestation-policy", ROOT, "--secure-boot", "--released-kernel")
 
         def attest(code: int) -> str:
-            return ctl(
-                "create", "attestation", NODE, "--wait", "--wait-timeout", "3m", code=code
-            ).out
+            return ctl("create", "attestation", NODE, "--wait", "--wait-timeout", "3m", code=code).out
 
         proved, _, said = attest(0).partition("Self-reported by the node's software")
         assert "Attested by the node's TPM:" in proved

@@ -65,9 +65,7 @@ def controller_ended(federation: LocalFederation, old: str = "", new: str = "") 
 
 
 @pytest.mark.parametrize("host", NOT_YET_THERE)
-def test_controller_restarts_if_its_address_is_unavailable(
-    federation: LocalFederation, host: str
-) -> None:
+def test_controller_restarts_if_its_address_is_unavailable(federation: LocalFederation, host: str) -> None:
     code, said = controller_ended(federation, federation.address(ROOT), f"{host}:7443")
     assert code == EXIT_TEMPFAIL
     assert f"listen.address {host}:7443 cannot be bound" in said
@@ -81,9 +79,7 @@ def test_controller_restarts_if_the_clock_is_at_1970(federation: LocalFederation
     federation.start_all()
 
 
-def test_controller_restarts_if_the_metrics_port_is_in_use(
-    federation: LocalFederation,
-) -> None:
+def test_controller_restarts_if_the_metrics_port_is_in_use(federation: LocalFederation) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         section = f'[telemetry]\nprometheus_address = "127.0.0.1:{other.getsockname()[1]}"'
         code, said = controller_ended(federation, "[log]", f"{section}\n[log]")
@@ -92,9 +88,7 @@ def test_controller_restarts_if_the_metrics_port_is_in_use(
 
 
 @pytest.mark.parametrize("place", ["file:///not/mounted", "/proc/not/mounted"])
-def test_controller_restarts_if_the_copy_directory_is_missing(
-    federation: LocalFederation, place: str
-) -> None:
+def test_controller_restarts_if_the_copy_directory_is_missing(federation: LocalFederation, place: str) -> None:
     code, said = controller_ended(federation, "[log]", f'[history]\ncopies = "{place}"\n[log]')
     assert code == EXIT_TEMPFAIL
     assert "history.copies" in said
@@ -118,21 +112,15 @@ def test_services_restart_if_their_files_are_not_mounted(tmp_path: Path) -> None
     assert "identity.pem: No such file" in said
 
 
-def test_relay_restarts_if_its_address_is_unavailable(
-    federation: LocalFederation, tmp_path: Path
-) -> None:
+def test_relay_restarts_if_its_address_is_unavailable(federation: LocalFederation, tmp_path: Path) -> None:
     tls = federation.certificates.leaf(ROOT, Kind.RELAY, "relay-7")
     relay = ("--node", "relay-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
-    code, said = ended(
-        "souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600"
-    )
+    code, said = ended("souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600")
     assert code == 1
     assert "listen 203.0.113.7:7600 cannot be bound" in said
 
 
-def test_machine_with_a_wrong_clock_retries_enrollment(
-    federation: LocalFederation, tmp_path: Path
-) -> None:
+def test_machine_with_a_wrong_clock_retries_enrollment(federation: LocalFederation, tmp_path: Path) -> None:
     federation.start_all()
     roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / "roots.pem"
     code, said = ended_in_1970(

@@ -8,9 +8,7 @@ import pytest
 
 from souverix.trust.files import TrustFiles, read_roots
 from souverix.trust.identity import Kind
-from souverix.v1 import (
-    policy_pb2,
-)
+from souverix.v1 import policy_pb2
 from tests.process.ctl import Ctl
 from tests.process.policy_load import all_policies
 from tests.process.updated_nodes import TOP
@@ -29,13 +27,7 @@ def test_a_replica_and_a_node_catch_up_after_missing_every_rotation(tmp_path: Pa
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
         ctl, written = Ctl.at(federation, "global"), list[str]()
-        ctl(
-            "pki",
-            "init",
-            f"--trust-domain={TRUST_DOMAIN}",
-            f"--passphrase-file={passphrase}",
-            f"--out={new_root}",
-        )
+        ctl("pki", "init", f"--trust-domain={TRUST_DOMAIN}", f"--passphrase-file={passphrase}", f"--out={new_root}")
         agent = federation.start_agent("zone", "edge-1")
         wait_until(lambda: "LIVE" in ctl("get", "nodes").out, "the node")
         agent.stop()
@@ -43,23 +35,14 @@ def test_a_replica_and_a_node_catch_up_after_missing_every_rotation(tmp_path: Pa
         def write_at_zone() -> None:
             written.append(f"p{len(written)}")
             with federation.client("zone") as zone:
-                zone.call(
-                    policy_pb2.CreatePolicyRequest(
-                        domain="zone", policy_id=written[-1], spec={"version": "v1"}
-                    )
-                )
+                zone.call(policy_pb2.CreatePolicyRequest(domain="zone", policy_id=written[-1], spec={"version": "v1"}))
 
         def rotation(*arguments: str) -> None:
             @eventually
             def _() -> None:
                 # Each step also waits for the zone's own user, with whom the lab has checked the replicas.
                 Operator(federation, "zone").follow()
-                ctl(
-                    "pki",
-                    "rotation",
-                    *arguments,
-                    *(() if "start" in arguments else ("--wait-timeout=1s",)),
-                )
+                ctl("pki", "rotation", *arguments, *(() if "start" in arguments else ("--wait-timeout=1s",)))
 
             write_at_zone()
 
@@ -72,25 +55,15 @@ def test_a_replica_and_a_node_catch_up_after_missing_every_rotation(tmp_path: Pa
         rotation("switch", "global")
         rotation("finish", "global")
 
-        rotation(
-            "start",
-            "global",
-            *root_ca,
-            f"--new-root={new_root}",
-            f"--new-root-passphrase-file={passphrase}",
-        )
+        rotation("start", "global", *root_ca, f"--new-root={new_root}", f"--new-root-passphrase-file={passphrase}")
         rotation("switch", "global", "--skip-offline")
         rotation("finish", "global", "--skip-offline")
 
         federation.start_controller("zone", 1)
         federation.processes["zone/r2"].stop()
         write_at_zone()
-        federation.start_agent(
-            "zone", "edge-1", "--enrollment", federation.enrollment_address("zone", 1)
-        )
-        node_files = TrustFiles.in_directory(
-            federation.certificates.leaf_path("zone", Kind.NODE, "edge-1")
-        )
+        federation.start_agent("zone", "edge-1", "--enrollment", federation.enrollment_address("zone", 1))
+        node_files = TrustFiles.in_directory(federation.certificates.leaf_path("zone", Kind.NODE, "edge-1"))
 
         @eventually
         def _() -> None:

@@ -19,10 +19,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 
 ROOT, ZONE = "global", "zone-1"
-TREE = [
-    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    DomainPlan(ZONE, ROOT, log="sqlite"),
-]
+TREE = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
 NOBODY = 65534
 
 
@@ -31,9 +28,7 @@ def federation() -> Iterator[LocalFederation]:
     """It is in a directory that other users can reach, unlike `tmp_path`."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        LocalFederation(
-            Path(directory), TREE, setup=Setup.OFFLINE_CA, enrolling=[ROOT]
-        ) as laid_out,
+        LocalFederation(Path(directory), TREE, setup=Setup.OFFLINE_CA, enrolling=[ROOT]) as laid_out,
     ):
         yield laid_out
 
@@ -45,11 +40,7 @@ def run(module: str, *words: object) -> subprocess.CompletedProcess[str]:
 
 
 def controller(
-    federation: LocalFederation,
-    old: object = "",
-    new: object = "",
-    command: str = "check",
-    domain: str = ROOT,
+    federation: LocalFederation, old: object = "", new: object = "", command: str = "check", domain: str = ROOT
 ) -> subprocess.CompletedProcess[str]:
     """Runs a command with a text of a domain's settings replaced."""
     text, draft = federation.config_path(domain).read_text(), federation.directory / "draft.toml"
@@ -69,11 +60,7 @@ def test_controller_check_rejects_the_same_errors_as_startup(federation: LocalFe
     hook = f'[[webhooks]]\nname = "a"\nurl = "https://a.example"\nsecret_file = "{missing}"\n[log]'
     for old, new, cause in (
         (federation.signing_key(ROOT), missing, "trust.signing_key"),
-        (
-            federation.signing_key(ROOT),
-            federation.signing_key(ZONE),
-            "does not match trust.signing_key",
-        ),
+        (federation.signing_key(ROOT), federation.signing_key(ZONE), "does not match trust.signing_key"),
         (own, other, "this is controller global-control"),
         (certificates.authority(ROOT), certificates.authority(ZONE), "ca: "),
         (federation.directory / "genesis.bin", missing, "trust.genesis"),
@@ -91,9 +78,7 @@ def test_controller_check_rejects_the_same_errors_as_startup(federation: LocalFe
         shutil.rmtree(federation.data_dir(ROOT), ignore_errors=True)
 
 
-def test_check_is_read_only_and_compares_configuration_with_the_log(
-    federation: LocalFederation,
-) -> None:
+def test_check_is_read_only_and_compares_configuration_with_the_log(federation: LocalFederation) -> None:
     before = files_in(federation.directory)
     assert controller(federation).returncode == 0
     assert files_in(federation.directory) == before

@@ -60,9 +60,7 @@ def assert_whole(client: Clients) -> None:
     assert last.summary.events > 2 * POLICIES
 
 
-def test_full_history_is_available_after_compaction_and_a_crash(
-    federation: LocalFederation,
-) -> None:
+def test_full_history_is_available_after_compaction_and_a_crash(federation: LocalFederation) -> None:
     with federation.clients(TOP) as client:
         write(client)
         wait_until(lambda: storage(client).start_offset > POLICIES / 2, "a compacted log")

@@ -66,10 +66,7 @@ def test_content_is_prefetched_before_the_wave_and_the_window(tmp_path: Path) ->
     def installed() -> set[str]:
         return {node for node in NODES if (tmp_path / node / "current" / "app").exists()}
 
-    plans = [
-        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, TOP, log="sqlite"),
-    ]
+    plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
         top, zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)

@@ -56,9 +56,7 @@ updater = "{hook}"
 
 def start_agent(federation: LocalFederation, tls: Path | None = None) -> RunningProcess:
     settings, enrollment = federation.directory / "node.toml", federation.enrollment_address(ROOT)
-    return federation.start_agent(
-        ROOT, "edge-1", f"--config={settings}", f"--enrollment={enrollment}", tls=tls
-    )
+    return federation.start_agent(ROOT, "edge-1", f"--config={settings}", f"--enrollment={enrollment}", tls=tls)
 
 
 def revocations(ctl: Ctl) -> list[str]:
@@ -78,11 +76,7 @@ def test_an_interrupted_export_is_repeated(federation: LocalFederation, tmp_path
     ctl("wait", "node", "edge-1", "--for", "phase=RETIRED")
     assert calls.read_text().split() == ["move-workload", "export-data", "export-data"]
     records = [entry["record"] for entry in ctl("get", "audit", "-o", "json").json["entries"]]
-    steps = {
-        record["reason"]: record
-        for record in records
-        if record["action"] == "node.decommission_step"
-    }
+    steps = {record["reason"]: record for record in records if record["action"] == "node.decommission_step"}
     assert len(steps) == 4
     digest = hashlib.sha256(b"all that it knew").hexdigest()
     assert steps["DECOMMISSION_STEP_DATA_EXPORTED"]["details"]["digest"] == f"sha256:{digest}"
@@ -97,10 +91,7 @@ def test_an_interrupted_wipe_is_completed(federation: LocalFederation, tmp_path:
     ctl("wait", "node", "edge-1", "--for", "phase=ACTIVE")
 
     def is_wipe_pending() -> bool:
-        return (
-            "wipeNotConfirmed"
-            in ctl("get", "node", "edge-1", "-o", "json").json["node"]["lifecycle"]
-        )
+        return "wipeNotConfirmed" in ctl("get", "node", "edge-1", "-o", "json").json["node"]["lifecycle"]
 
     ctl("set", "lifecycle", "edge-1", "start-emergency-decommission", "--reason", "stolen")
     assert revocations(ctl) == ["identity-node-edge-1"]

@@ -39,9 +39,7 @@ def is_linked(ctl: Ctl) -> bool:
     return "LIVE" in ctl.run("get", "node", "n1").out and "LIVE" in ctl.run("get", "peers").out
 
 
-def test_every_binary_connects_through_a_proxy(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_every_binary_connects_through_a_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     federation = federation_in(tmp_path, "sqlite", 1)
     hub = federation.address(ROOT).replace("127.0.0.1", "hub.invalid")
     federation.parent_addresses[f"{ZONE}-control"] = [hub]
@@ -82,9 +80,7 @@ def test_clients_follow_the_leader_hint_and_skip_a_frozen_leader(tmp_path: Path)
         federation.start_controller(ZONE)
         federation.start_agent(ROOT, "n1", server=standby)
         wait_until(lambda: is_linked(ctl_at(federation, ROOT, leader)), "links by the hint")
-        ctl_at(federation, ROOT, standby)(
-            "create", "policy", f"{ROOT}/p1", "--version", "app=2.0.0"
-        )
+        ctl_at(federation, ROOT, standby)("create", "policy", f"{ROOT}/p1", "--version", "app=2.0.0")
 
         federation.enroll(ROOT, Kind.NODE, "n2")
         frozen.pause()

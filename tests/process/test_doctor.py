@@ -27,10 +27,7 @@ from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import wait_until
 
 ROOT, ZONE = "global", "zone-1"
-TREE = [
-    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    DomainPlan(ZONE, ROOT, log="sqlite"),
-]
+TREE = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
 NODE, CONTROLLER, CTL = "souverix.node.main", "controller.main", "souverix.cli.main"
 #: The command of nodes and controllers. `souverixctl` has `-o json`.
 DOCTOR = ["doctor", "--json"]
@@ -104,9 +101,7 @@ with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
 
 
 @pytest.fixture(scope="module")
-def site(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     setup = getattr(request, "param", Setup.JOIN)
     directory = tmp_path_factory.mktemp("doctor")
     with LocalFederation(directory, TREE, setup=setup, enrolling=[ZONE]) as federation:
@@ -140,12 +135,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
 
     # A node.
     named(site.node(tls=tmp_path / "none"), "settings", "identity.pem: No such file", "token")
-    named(
-        site.node(f"zone.invalid:{port}"),
-        "name",
-        "failed to resolve zone.invalid",
-        "DNS configuration",
-    )
+    named(site.node(f"zone.invalid:{port}"), "name", "failed to resolve zone.invalid", "DNS configuration")
     refused = site.node(closed)
     named(refused, "route", "Connection refused", "that the port in")
     assert {("tls", "untested"), ("identity", "untested")} <= outcomes(refused)
@@ -154,38 +144,21 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
     with HttpProxy({"zone.invalid": "127.0.0.1"}, "edge:right") as proxy:
         name, login = f"zone.invalid:{port}", f"http://edge:%s@{proxy.endpoint}"
         named(site.node(name, proxy=login % "wrong"), "proxy", "status 407", "https_proxy")
-        named(
-            site.node(name, proxy="socks5://gate"),
-            "proxy",
-            "ignoring https_proxy",
-            "correct the proxy variable",
-        )
+        named(site.node(name, proxy="socks5://gate"), "proxy", "ignoring https_proxy", "correct the proxy variable")
         assert site.node(name, proxy=login % "right")["first_failure"] is None
         named(site.node(proxy.endpoint), "tls", "does not use TLS", "correct the port")
     stranger = LocalCertificates(tmp_path / "other", [(ROOT, ""), (ZONE, ROOT)])
     foreign = stranger.leaf(ZONE, Kind.NODE, "edge-1")
     named(site.node(tls=foreign), "tls", "not signed by a trusted root CA", "another federation")
-    named(
-        site.node(federation.address(ROOT)),
-        "tls",
-        "global-control in domain",
-        "correct controllers",
-    )
-    named(
-        site.node(federation.enrollment_address(ZONE)), "role", "serves only enrollment", "the port"
-    )
+    named(site.node(federation.address(ROOT)), "tls", "global-control in domain", "correct controllers")
+    named(site.node(federation.enrollment_address(ZONE)), "role", "serves only enrollment", "the port")
     (tmp_path / "ahead").write_text("1200")
     bent = [sys.executable, "-m", "tests.process.bent_clock", tmp_path / "ahead", NODE]
     command = [*map(str, (*bent, *site.node_words()))]
     ahead = subprocess.run(command, capture_output=True, text=True, check=False)
     named(report_of(ahead), "clock", "20m ahead", "NTP")
     certificates.issue(ZONE, Kind.NODE, "old", at=LONG_AGO)
-    named(
-        site.node(node="old"),
-        "identity",
-        "the client certificate expired at",
-        "souverix-node recover",
-    )
+    named(site.node(node="old"), "identity", "the client certificate expired at", "souverix-node recover")
     named(
         site.node(state=tmp_path / "lost"),
         "role",
@@ -200,12 +173,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
     # A controller.
     own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ZONE, ROOT))
     named(site.controller((own, other)), "settings", "controller/global-control", "")
-    named(
-        site.controller((site.address, closed)),
-        "service",
-        "the replica is not running",
-        "start the controller",
-    )
+    named(site.controller((site.address, closed)), "service", "the replica is not running", "start the controller")
     unknown = certificates.leaf(ZONE, Kind.CONTROLLER, "unknown")
     renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))
     named(renamed, "role", "is not a child of global-control", "join")
@@ -221,9 +189,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("site", [Setup.OFFLINE_CA, Setup.JOIN], indirect=True)
 def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> None:
-    steps = {
-        (step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")
-    }
+    steps = {(step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")}
     assert outcomes(site.person()) == steps
     assert outcomes(site.node()) == steps | {("keys", "ok"), ("service", "ok")}
     assert outcomes(site.controller()) >= steps | {("service", "ok")}
@@ -304,9 +270,7 @@ def test_enrollment_reports_a_wrong_port_immediately(site: Site, tmp_path: Path)
         process.stop()
 
 
-def test_a_zone_that_its_restored_parent_has_forgotten_is_told_to_keep_its_data(
-    tmp_path: Path,
-) -> None:
+def test_a_zone_that_its_restored_parent_has_forgotten_is_told_to_keep_its_data(tmp_path: Path) -> None:
     with LocalFederation(tmp_path, TREE) as federation:
         root, data = federation.start_controller(ROOT), federation.data_dir(ROOT)
         federation.wait_for_authority(ROOT)

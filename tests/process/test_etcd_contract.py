@@ -17,9 +17,7 @@ from tests.processes import ProcessStarter
 
 
 @pytest.fixture(scope="module")
-def shared_etcd(
-    etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[EtcdProcess]:
+def shared_etcd(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProcess]:
     """One etcd for all tests that do not disturb it. Each uses its own prefix."""
     directory = tmp_path_factory.mktemp("shared-etcd")
     starter = ProcessStarter(directory)
@@ -34,6 +32,4 @@ class TestEtcdLog(StoredLogContract):
     def adapter(self, shared_etcd: EtcdProcess) -> NewLog:
         prefix = f"/contract/{uuid4()}"
         # Only a supervised etcd gives space back.
-        return lambda: EtcdLog(
-            EtcdAccess([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data
-        )
+        return lambda: EtcdLog(EtcdAccess([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data)

@@ -47,9 +47,7 @@ def is_running(pid: int) -> bool:
     return state not in {"Z", "X"}
 
 
-async def test_etcd_restarts_after_a_crash_with_its_data_intact(
-    etcd_binary: Path, tmp_path: Path
-) -> None:
+async def test_etcd_restarts_after_a_crash_with_its_data_intact(etcd_binary: Path, tmp_path: Path) -> None:
     async with EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd:
         log = EtcdLog(etcd.access, PREFIX)
         try:
@@ -69,10 +67,7 @@ async def test_etcd_restarts_after_a_crash_with_its_data_intact(
 
 async def test_compaction_runs_in_small_batches(etcd_binary: Path, tmp_path: Path) -> None:
     """etcd 3.4.23 and 3.7.5 block writes during each batch, and ignore an option that has another version's name."""
-    async with (
-        EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd,
-        Etcd(etcd.access) as client,
-    ):
+    async with EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd, Etcd(etcd.access) as client:
         for _ in range(9):
             reply = await client.txn([], [put(b"key-%d" % number, b"") for number in range(100)])
         await client.compact(reply.header.revision, PATIENCE_S)
@@ -89,9 +84,7 @@ async def test_compaction_runs_in_small_batches(etcd_binary: Path, tmp_path: Pat
     assert int(batches) >= 4
 
 
-async def test_etcd_stops_with_its_parent_and_retains_its_data(
-    etcd_binary: Path, tmp_path: Path
-) -> None:
+async def test_etcd_stops_with_its_parent_and_retains_its_data(etcd_binary: Path, tmp_path: Path) -> None:
     identities = set()
     for commit in (b"one", b"two"):
         async with EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd:
@@ -144,9 +137,7 @@ async def test_startup_failure_includes_etcd_output(etcd_binary: Path, tmp_path:
         await EmbeddedEtcd(str(etcd_binary), tmp_path).start()
 
 
-async def test_etcd_requires_mtls(
-    etcd_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_etcd_requires_mtls(etcd_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
     async with EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd:
         own = etcd.access.tls

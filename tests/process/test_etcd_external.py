@@ -43,9 +43,7 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
     return process
 
 
-async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
-    etcd: EtcdProcess, tmp_path: Path
-) -> None:
+async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(etcd: EtcdProcess, tmp_path: Path) -> None:
     async with opened(etcd.endpoint) as log:
         identity = log.identity
     password = etcd.require_password(PREFIX)
@@ -74,10 +72,7 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
     ids=["password", "password and client certificate"],
 )
 async def test_the_size_is_unknown_if_status_requires_the_root_role(
-    etcd: EtcdProcess,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    without_token: tuple[StatusCode, str],
+    etcd: EtcdProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_token: tuple[StatusCode, str]
 ) -> None:
     """Reproduces the behaviour of etcd 3.5.30 on any version."""
     async with opened(etcd.endpoint) as log:
@@ -179,11 +174,7 @@ async def test_quota_is_accurate_or_unknown(etcd: EtcdProcess) -> None:
 
 @pytest.mark.parametrize("with_password", [False, True])
 async def test_a_learner_among_the_endpoints_is_skipped(
-    etcd: EtcdProcess,
-    start_process: ProcessStarter,
-    etcd_binary: Path,
-    tmp_path: Path,
-    with_password: bool,
+    etcd: EtcdProcess, start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path, with_password: bool
 ) -> None:
     learner = EtcdProcess(start_process, etcd_binary, tmp_path / "learner", name="learner")
     etcd.etcdctl("member", "add", learner.name, "--learner", f"--peer-urls={learner.peer_url}")
@@ -205,9 +196,7 @@ async def test_idle_follower_keeps_its_watch_and_misses_no_commits(
     quiet_periods_by_watch: list[int] = []
     seen: list[CommitAt] = []
 
-    async def observed(
-        client: Etcd, key: bytes, end: bytes, start_revision: int
-    ) -> AsyncIterator[Sequence[pb.Event]]:
+    async def observed(client: Etcd, key: bytes, end: bytes, start_revision: int) -> AsyncIterator[Sequence[pb.Event]]:
         quiet_periods_by_watch.append(0)
         async with aclosing(watch.watch(client, key, end, start_revision)) as batches:
             async for events in batches:

@@ -44,9 +44,7 @@ async def until_seen(seen: Sized, count: int) -> None:
     await until(lambda: len(seen) >= count, f"{count} commits")
 
 
-async def test_acknowledged_writes_survive_etcd_crashes_under_load(
-    etcd: EtcdProcess,
-) -> None:
+async def test_acknowledged_writes_survive_etcd_crashes_under_load(etcd: EtcdProcess) -> None:
     acknowledged: list[bytes] = []
     async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as standby:
         lease = await log.campaign("a", PATIENCE_S)
@@ -112,9 +110,7 @@ async def test_watch_from_a_compacted_revision_returns_an_error(
         assert caught.value.revision == last.header.revision
 
 
-async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(
-    etcd: EtcdProcess,
-) -> None:
+async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(etcd: EtcdProcess) -> None:
     # etcd 3.4.23: a watch that starts at the compacted revision misses a delete there, without an error.
     access = EtcdAccess(endpoints=[etcd.endpoint])
     async with Etcd(access) as raw, Etcd(access) as far:
@@ -140,9 +136,7 @@ async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(
                 await (await standby).release()
 
 
-async def test_follower_resumes_without_gaps_or_duplicates(
-    etcd: EtcdProcess, link: TcpProxy
-) -> None:
+async def test_follower_resumes_without_gaps_or_duplicates(etcd: EtcdProcess, link: TcpProxy) -> None:
     async with opened(etcd.endpoint) as log, opened(link.endpoint) as standby:
         lease, head = await log.campaign("a", PATIENCE_S), await log.head()
         seen: list[CommitAt] = []
@@ -173,9 +167,7 @@ async def test_follower_switches_away_from_a_hung_member(
     assert seen == [(0, b"before"), (1, b"after")]
 
 
-async def test_lease_expires_locally_before_etcd_can_elect_another_leader(
-    etcd: EtcdProcess,
-) -> None:
+async def test_lease_expires_locally_before_etcd_can_elect_another_leader(etcd: EtcdProcess) -> None:
     async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as other:
         lease = await log.campaign("a", 3.0)
         head = await log.append(lease.leadership, await log.head(), b"one")
@@ -209,9 +201,7 @@ async def test_dead_first_endpoint_is_skipped(etcd: EtcdProcess) -> None:
         assert await read_all(log) == [(0, b"one")]
 
 
-async def test_the_leader_keeps_its_lease_when_its_member_hangs(
-    etcd: EtcdProcess, link: TcpProxy
-) -> None:
+async def test_the_leader_keeps_its_lease_when_its_member_hangs(etcd: EtcdProcess, link: TcpProxy) -> None:
     async with opened(link.endpoint, etcd.endpoint) as log:
         lease = await log.campaign("a", 6.0)
         head = await log.append(lease.leadership, await log.head(), b"one")

@@ -34,20 +34,13 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
 def open_watch(channel: grpc.Channel, token: str = "") -> tuple[Iterator[object], str]:
     """Starts or resumes a watch. Returns its stream and the token of its first bookmark."""
     request = WatchPoliciesRequest(resume_token=token)
-    stream = PolicyServiceStub(channel).WatchPolicies(
-        request, timeout=PATIENCE_S, wait_for_ready=True
-    )
+    stream = PolicyServiceStub(channel).WatchPolicies(request, timeout=PATIENCE_S, wait_for_ready=True)
     return stream, next(reply.resume_token for reply in stream if reply.bookmark)
 
 
-def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
-    etcd: EtcdProcess, tmp_path: Path
-) -> None:
+def test_running_controllers_enter_recovery_mode_and_keep_later_writes(etcd: EtcdProcess, tmp_path: Path) -> None:
     root = "global"
-    plans = [
-        DomainPlan(root, kind="global", level="global", replicas=2),
-        DomainPlan("zone", root, log="sqlite"),
-    ]
+    plans = [DomainPlan(root, kind="global", level="global", replicas=2), DomainPlan("zone", root, log="sqlite")]
     with LocalFederation(
         tmp_path / "federation", plans, etcd_addresses={root: [etcd.endpoint]}, lease_ttl_s=15
     ) as federation:
@@ -121,9 +114,7 @@ class TestEtcdRestore(RestoreContract):
     def store(self, etcd: EtcdProcess) -> EtcdStore:
         return EtcdStore(etcd)
 
-    @pytest.mark.parametrize(
-        "flags", ["--bump-revision=1000000 --mark-compacted", "--initial-cluster-token=new"]
-    )
+    @pytest.mark.parametrize("flags", ["--bump-revision=1000000 --mark-compacted", "--initial-cluster-token=new"])
     async def test_restore_options_make_no_difference(
         self, store: EtcdStore, start: Start, monkeypatch: pytest.MonkeyPatch, flags: str
     ) -> None:
@@ -178,9 +169,7 @@ class TestEtcdRestore(RestoreContract):
 
         assert first.replica.incarnation == second.replica.incarnation > "1"
 
-    async def test_standby_keeps_following_if_only_the_revision_decreases(
-        self, store: EtcdStore, start: Start
-    ) -> None:
+    async def test_standby_keeps_following_if_only_the_revision_decreases(self, store: EtcdStore, start: Start) -> None:
         await self._extend(start, "before")
         await store.save("snapshot")
         async with Etcd(EtcdAccess([store.etcd.endpoint])) as other_user:
@@ -195,9 +184,7 @@ class TestEtcdRestore(RestoreContract):
         for running in replicas:
             await running.until_policies_are("before", "after")
 
-    async def test_a_late_replica_adopts_the_incarnation_of_a_new_cluster(
-        self, store: EtcdStore, start: Start
-    ) -> None:
+    async def test_a_late_replica_adopts_the_incarnation_of_a_new_cluster(self, store: EtcdStore, start: Start) -> None:
         first, late = await start("r1"), await start("r2")
         await write("before", first, late)
         for running in (late, first):
@@ -240,9 +227,7 @@ class TestEtcdRestore(RestoreContract):
         await until(lambda: fence_of(leader) > seen_by_agents, "a higher fence")
         assert await write("after", leader) > "1"
 
-    async def test_a_root_stops_if_the_snapshot_is_older_than_its_log(
-        self, store: EtcdStore, start: Start
-    ) -> None:
+    async def test_a_root_stops_if_the_snapshot_is_older_than_its_log(self, store: EtcdStore, start: Start) -> None:
         await store.save("without-log")
         root = await start("r1")
         await write("lost", root)

@@ -51,13 +51,10 @@ class Authority:
         certificate = (
             _unsigned(name, self.certificate.subject, key)
             .add_extension(
-                x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]),
-                critical=False,
+                x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), critical=False
             )
             .add_extension(
-                x509.ExtendedKeyUsage(
-                    [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-                ),
+                x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
                 critical=False,
             )
             .sign(self.key, hashes.SHA256())
@@ -68,17 +65,13 @@ class Authority:
         files.certificate.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         files.key.write_bytes(
             key.private_bytes(
-                serialization.Encoding.PEM,
-                serialization.PrivateFormat.PKCS8,
-                serialization.NoEncryption(),
+                serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
             )
         )
         return files
 
 
-def _unsigned(
-    name: str, issuer: x509.Name | None, key: ec.EllipticCurvePrivateKey
-) -> x509.CertificateBuilder:
+def _unsigned(name: str, issuer: x509.Name | None, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
     return (
@@ -115,11 +108,7 @@ class SecuredEtcd:
     authority: Authority
 
     def log(
-        self,
-        *,
-        tls: TlsFiles | None = None,
-        password: EtcdPassword | None = PASSWORD,
-        prefix: str = PREFIX,
+        self, *, tls: TlsFiles | None = None, password: EtcdPassword | None = PASSWORD, prefix: str = PREFIX
     ) -> EtcdLog:
         access = EtcdAccess(
             endpoints=[f"https://{self.process.endpoint}"],
@@ -130,9 +119,7 @@ class SecuredEtcd:
 
 
 @pytest.fixture
-def secured(
-    start_process: ProcessStarter, etcd_binary: Path, etcdctl_binary: Path, tmp_path: Path
-) -> SecuredEtcd:
+def secured(start_process: ProcessStarter, etcd_binary: Path, etcdctl_binary: Path, tmp_path: Path) -> SecuredEtcd:
     authority = new_authority(tmp_path / "authority")
     server = authority.issue("server")
     process = EtcdProcess(
@@ -198,18 +185,12 @@ async def test_the_log_works_over_mutual_tls_with_a_password(secured: SecuredEtc
         await log.close()
 
 
-def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
-    secured: SecuredEtcd, tmp_path: Path
-) -> None:
+def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(secured: SecuredEtcd, tmp_path: Path) -> None:
     tls = secured.authority.issue("replica")
     (tmp_path / "password").write_text(PASSWORD.password)
     options = (
         f"--etcd-endpoints={secured.process.endpoint}",
-        *(
-            f"--etcd-ca={tls.ca_certificate}",
-            f"--etcd-cert={tls.certificate}",
-            f"--etcd-key={tls.key}",
-        ),
+        *(f"--etcd-ca={tls.ca_certificate}", f"--etcd-cert={tls.certificate}", f"--etcd-key={tls.key}"),
         *(f"--etcd-user={PASSWORD.user}", f"--etcd-password-file={tmp_path / 'password'}"),
     )
 
@@ -222,15 +203,11 @@ def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
     init(tmp_path / "first", *options, f"--etcd-prefix={PREFIX}")
     asyncio.run(create_log())
 
-    assert "already has a log" in init(
-        tmp_path / "second", *options, f"--etcd-prefix={PREFIX}", code=1
-    )
+    assert "already has a log" in init(tmp_path / "second", *options, f"--etcd-prefix={PREFIX}", code=1)
     assert not (tmp_path / "second").exists()
 
 
-async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(
-    secured: SecuredEtcd,
-) -> None:
+async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(secured: SecuredEtcd) -> None:
     log, standby = secured.log(), secured.log()
     seen: list[CommitAt] = []
     try:
@@ -294,9 +271,7 @@ async def test_server_with_an_untrusted_ca_is_rejected(
         await log.close()
 
 
-async def test_client_without_a_certificate_is_rejected(
-    secured: SecuredEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_client_without_a_certificate_is_rejected(secured: SecuredEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
     log = secured.log(tls=TlsFiles(secured.authority.file))
     try:

@@ -32,9 +32,7 @@ async def link(etcd: EtcdProcess) -> AsyncIterator[TcpProxy]:
         yield proxy
 
 
-async def test_append_with_a_lost_response_is_committed_once(
-    etcd: EtcdProcess, link: TcpProxy
-) -> None:
+async def test_append_with_a_lost_response_is_committed_once(etcd: EtcdProcess, link: TcpProxy) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
         lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
@@ -62,9 +60,7 @@ async def test_lost_append_request_is_retried(etcd: EtcdProcess, link: TcpProxy)
         assert await read_all(observer) == [(0, b"one"), (1, b"two")]
 
 
-async def test_append_preempted_by_a_new_leader_is_reported_as_fenced(
-    etcd: EtcdProcess, link: TcpProxy
-) -> None:
+async def test_append_preempted_by_a_new_leader_is_reported_as_fenced(etcd: EtcdProcess, link: TcpProxy) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as successor:
         lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.leadership, await log.head(), b"one")

@@ -68,10 +68,7 @@ def watch_ping(grpcurl: Grpcurl) -> list[Any]:
         responses = parse_stream(watch.stdout or ())
         next(response for response in responses if "bookmark" in response)
         command = grpcurl.call(
-            "global",
-            "CommandService/IssueCommand",
-            targets={"nodes": ["edge-1"]},
-            action={"ping": {}},
+            "global", "CommandService/IssueCommand", targets={"nodes": ["edge-1"]}, action={"ping": {}}
         )["command"]
         for response in responses:
             if response.get("changed", {}).get("resource", "").startswith(command["name"]):
@@ -101,9 +98,7 @@ def write_concurrently(grpcurl: Grpcurl) -> None:
 def test_grpcurl_follows_a_command_and_fetches_both_sides_of_a_conflict(grpcurl: Grpcurl) -> None:
     controllers = grpcurl.call("global", "ControllerService/ListControllers")["controllers"]
     (master_of_record,) = (
-        controller["id"]
-        for controller in controllers
-        if "zone" in controller["masterOfRecordDomains"]
+        controller["id"] for controller in controllers if "zone" in controller["masterOfRecordDomains"]
     )
 
     issued, *deliveries = watch_ping(grpcurl)

@@ -30,18 +30,13 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
     ]
     # These tests wait for a lease to expire, and for an agent to give up on a paused leader.
     with LocalFederation(
-        tmp_path,
-        plans,
-        lease_ttl_s=STEADY_LEASE_TTL_S,
-        heartbeat_interval_s=AgentsSection().heartbeat_interval_s,
+        tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=AgentsSection().heartbeat_interval_s
     ) as running:
         running.start_all()
         yield running
 
 
-def test_failover_from_a_killed_leader_loses_no_acknowledged_writes(
-    federation: LocalFederation,
-) -> None:
+def test_failover_from_a_killed_leader_loses_no_acknowledged_writes(federation: LocalFederation) -> None:
     leader = federation.wait_for_leader(DOMAIN)
     standby = 3 - leader
     with PolicyLoad(federation, DOMAIN) as load:
@@ -50,43 +45,28 @@ def test_failover_from_a_killed_leader_loses_no_acknowledged_writes(
         before = len(load.acknowledged)
         assert federation.wait_for_leader(DOMAIN) == standby
         wait_until(lambda: len(load.acknowledged) > before + 50, "writes after the take-over")
-    with (
-        federation.clients(DOMAIN, standby) as survivor,
-        federation.clients("global") as top,
-    ):
+    with federation.clients(DOMAIN, standby) as survivor, federation.clients("global") as top:
         stored = all_policies(survivor, DOMAIN)
         assert sorted(stored) == sorted(set(stored))
         assert set(load.acknowledged) <= set(stored)
         # Both are read each time: the new leader still writes events of its own, such as the state of its link.
-        wait_until(
-            lambda: _same(top.streams(DOMAIN), survivor.streams(DOMAIN)),
-            "the same streams at the top",
-        )
+        wait_until(lambda: _same(top.streams(DOMAIN), survivor.streams(DOMAIN)), "the same streams at the top")
 
 
-def _same(
-    above: dict[tuple[str, str], tuple[int, str]], below: dict[tuple[str, str], tuple[int, str]]
-) -> bool:
+def _same(above: dict[tuple[str, str], tuple[int, str]], below: dict[tuple[str, str], tuple[int, str]]) -> bool:
     return all(above.get(name) == position for name, position in below.items())
 
 
-def test_leader_paused_beyond_its_lease_cannot_write_after_resuming(
-    federation: LocalFederation,
-) -> None:
+def test_leader_paused_beyond_its_lease_cannot_write_after_resuming(federation: LocalFederation) -> None:
     old = federation.wait_for_leader(DOMAIN)
     new = 3 - old
     agent = federation.start_simulated_agents(DOMAIN, 1)
-    with (
-        federation.clients(DOMAIN, old) as at_old,
-        federation.clients(DOMAIN, new) as at_new,
-    ):
+    with federation.clients(DOMAIN, old) as at_old, federation.clients(DOMAIN, new) as at_new:
         wait_until(lambda: _nodes(at_old), "the node known to the old leader")
         # The node is listed before its handshake ends, and a stalled handshake has a much longer timeout than a link.
         _ping(at_old)
         federation.processes[f"{DOMAIN}/r{old}"].pause()
-        wait_until(
-            lambda: _is_leader(federation, new), "the other replica leader after the lease ran out"
-        )
+        wait_until(lambda: _is_leader(federation, new), "the other replica leader after the lease ran out")
         at_new.create_policy(DOMAIN, "by-the-new-leader", "v1")
         _ping(at_new)
         federation.processes[f"{DOMAIN}/r{old}"].resume()
@@ -98,8 +78,7 @@ def test_leader_paused_beyond_its_lease_cannot_write_after_resuming(
         _ping(at_new)
         assert not [p for p in all_policies(at_new, DOMAIN) if p.startswith("by-the-old-leader")]
         wait_until(
-            lambda: at_old.policy_version(DOMAIN, "by-the-new-leader") == "v1",
-            "the woken replica follows as a standby",
+            lambda: at_old.policy_version(DOMAIN, "by-the-new-leader") == "v1", "the woken replica follows as a standby"
         )
     assert agent.process.poll() is None
 
@@ -117,8 +96,7 @@ def _nodes(client: Clients) -> int:
 def _ping(client: Clients) -> None:
     """A command through this replica to the node and back."""
     request = command_pb2.IssueCommandRequest(
-        targets=command_pb2.Targets(domain=DOMAIN),
-        action=command_pb2.Action(ping=command_pb2.Ping(payload="hello")),
+        targets=command_pb2.Targets(domain=DOMAIN), action=command_pb2.Action(ping=command_pb2.Ping(payload="hello"))
     )
     issued = client.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL).command
     watch = command_pb2.WatchDeliveriesRequest(name=issued.name)
@@ -128,14 +106,9 @@ def _ping(client: Clients) -> None:
     assert states == [command_pb2.DELIVERY_STATE_SUCCEEDED]
 
 
-def test_standby_serves_reads_and_refers_writers_to_the_leader(
-    federation: LocalFederation,
-) -> None:
+def test_standby_serves_reads_and_refers_writers_to_the_leader(federation: LocalFederation) -> None:
     leader = federation.wait_for_leader(DOMAIN)
-    with (
-        federation.clients(DOMAIN, leader) as at_leader,
-        federation.clients(DOMAIN, 3 - leader) as at_standby,
-    ):
+    with federation.clients(DOMAIN, leader) as at_leader, federation.clients(DOMAIN, 3 - leader) as at_standby:
         at_standby.wait_until_connected()
         at_leader.create_policy(DOMAIN, "read-at-the-standby", "v1")
         at_standby.wait_for_policy(DOMAIN, "read-at-the-standby", "v1")

@@ -43,9 +43,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_node_writes_the_previewed_files_and_follows_label_changes(
-    site: Site, tmp_path: Path
-) -> None:
+def test_node_writes_the_previewed_files_and_follows_label_changes(site: Site, tmp_path: Path) -> None:
     ctl, archive, declared = site.ctl, tmp_path / "web.tar", tmp_path / "web.json"
     written = site.nodes[0].directory / "web/config/web.conf"
 
@@ -56,9 +54,7 @@ def test_node_writes_the_previewed_files_and_follows_label_changes(
 
     def preview(configuration: object, code: int, version: str = "1") -> str:
         web = {"updater": "files", "targetVersion": version, "configuration": configuration}
-        declared.write_text(
-            json.dumps({"policy": {"name": "site/web", "spec": {"components": {"web": web}}}})
-        )
+        declared.write_text(json.dumps({"policy": {"name": "site/web", "spec": {"components": {"web": web}}}}))
         printed = ctl.run("get", "files", "one", "-f", str(declared))
         assert printed.code == code, printed.err
         return printed.out + printed.err
@@ -88,10 +84,7 @@ def test_node_writes_the_previewed_files_and_follows_label_changes(
     Rollout(ctl, "site/web").reaches("COMPLETED", succeeded=1)
     assert written.read_text() == "oslo:82\n"
     preview({"port": 82, "unused": 1}, 0)
-    assert (
-        "web keeps running on 1 node: one"
-        in ctl.run("diff", "--take-over", "-f", str(declared)).out
-    )
+    assert "web keeps running on 1 node: one" in ctl.run("diff", "--take-over", "-f", str(declared)).out
     assert "-oslo:82\n+oslo:83\n" in preview({"port": 83}, 9)
     assert "web restarts on 1 node: one" in ctl.run("diff", "--take-over", "-f", str(declared)).out
 

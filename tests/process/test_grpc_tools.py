@@ -54,9 +54,7 @@ def run(*command: str | Path) -> str:
     return subprocess.check_output(command, text=True, timeout=DEADLINE_S)
 
 
-def test_grpcurl_lists_and_describes_every_service(
-    federation: LocalFederation, grpcurl_binary: Path
-) -> None:
+def test_grpcurl_lists_and_describes_every_service(federation: LocalFederation, grpcurl_binary: Path) -> None:
     grpcurl = (str(grpcurl_binary), *tls_options(federation), federation.address("global"))
 
     assert set(SERVICES) <= set(run(*grpcurl, "list").split())
@@ -106,17 +104,11 @@ def test_grpcurl_describes_each_kind_of_symbol(
     ],
 )
 def test_grpcurl_calls_every_service(
-    federation: LocalFederation,
-    grpcurl_binary: Path,
-    method: str,
-    body: object,
-    response_field: str,
+    federation: LocalFederation, grpcurl_binary: Path, method: str, body: object, response_field: str
 ) -> None:
     options = (*tls_options(federation), "-d", json.dumps(body))
 
-    assert f'"{response_field}"' in run(
-        grpcurl_binary, *options, federation.address("global"), method
-    )
+    assert f'"{response_field}"' in run(grpcurl_binary, *options, federation.address("global"), method)
 
 
 def test_buf_curl_lists_and_calls_services(federation: LocalFederation, buf_binary: Path) -> None:

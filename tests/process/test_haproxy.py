@@ -20,9 +20,7 @@ NODES = ("n1", "n2", "n3")
 
 
 @pytest.mark.timeout(300)
-def test_agents_follow_the_leader(
-    tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
-) -> None:
+def test_agents_follow_the_leader(tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter) -> None:
     program = find_program("haproxy")
     frontend = f"127.0.0.1:{free_port()}"
     config = EXAMPLE.read_text().replace("bind :7443", f"bind {frontend}")
@@ -32,13 +30,9 @@ def test_agents_follow_the_leader(
         federation.start_etcd(ROOT)
         for replica in (1, 2, 3):
             health_port = free_port()
-            for port, address in (
-                (7443, federation.address),
-                (7444, federation.enrollment_address),
-            ):
+            for port, address in ((7443, federation.address), (7444, federation.enrollment_address)):
                 config = config.replace(
-                    f"192.0.2.1{replica}:{port} port 7402",
-                    f"{address(ROOT, replica)} port {health_port}",
+                    f"192.0.2.1{replica}:{port} port 7402", f"{address(ROOT, replica)} port {health_port}"
                 )
             if replica < 3:  # The third host is down throughout.
                 federation.configure(ROOT, f'listen.health_address = "127.0.0.1:{health_port}"')
@@ -51,9 +45,7 @@ def test_agents_follow_the_leader(
         standby = 3 - leader
         # Agents could also reach the leader by retrying, so verify that HAProxy excludes the standby.
         for backend in ("controller", "enrollment"):
-            haproxy.wait_for_log(
-                f"{backend}/r{standby} is DOWN, reason: Layer7 wrong status, code: 503"
-            )
+            haproxy.wait_for_log(f"{backend}/r{standby} is DOWN, reason: Layer7 wrong status, code: 503")
         for node in NODES:
             federation.start_agent(ROOT, node, server=frontend)
         ctl = Ctl.at(federation, ROOT)

@@ -41,13 +41,9 @@ THREAD_WAIT = "souverix.pkcs11.process.THREAD_WAIT_S"
 
 
 @pytest.fixture
-def federation(
-    hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[LocalFederation]:
+def federation(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalFederation]:
     monkeypatch.setitem(CONSTANTS, "controller.features.access.ca_key.CHECK_INTERVAL_S", 0.3)
-    monkeypatch.setitem(
-        CONSTANTS, "controller.features.enrollment.renewal.EARLIEST_RENEWAL_FRACTION", 0
-    )
+    monkeypatch.setitem(CONSTANTS, "controller.features.enrollment.renewal.EARLIEST_RENEWAL_FRACTION", 0)
     monkeypatch.setitem(CONSTANTS, "souverix.pkcs11.process.WORKER_TIMEOUT_S", 600)
     # A signature can include the start of a process, and a slow machine is no slow PKCS#11 token.
     monkeypatch.setitem(CONSTANTS, THREAD_WAIT, DEADLINE_S)
@@ -84,9 +80,7 @@ def renew(federation: LocalFederation, own: Credentials) -> bool:
     address, tls = federation.address("global"), ClientTls.from_credentials(own, None)
     name = [("grpc.ssl_target_name_override", own.controller_name())]
     with grpc.secure_channel(address, tls.channel_credentials(), name) as channel:
-        call = renewal_pb2_grpc.RenewalServiceStub(channel).RenewCertificate.future(
-            asked, DEADLINE_S
-        )
+        call = renewal_pb2_grpc.RenewalServiceStub(channel).RenewCertificate.future(asked, DEADLINE_S)
         if call.code() is grpc.StatusCode.UNAVAILABLE and "PKCS#11" in call.details():
             return False
         chain = [parse_der(each) for each in call.result().issued.certificates]
@@ -94,14 +88,10 @@ def renew(federation: LocalFederation, own: Credentials) -> bool:
 
 
 def item(federation: LocalFederation) -> str:
-    return Ctl.at(federation, "global")(
-        "get", "attention", "--kind", "ca-key-failing", "-o", "json"
-    ).out
+    return Ctl.at(federation, "global")("get", "attention", "--kind", "ca-key-failing", "-o", "json").out
 
 
-def test_hsm_outage_blocks_only_certificate_issuance(
-    federation: LocalFederation, hsm: SoftHsm
-) -> None:
+def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation, hsm: SoftHsm) -> None:
     ctl, settings = Ctl.at(federation, "global"), federation.config_path("global")
     nodes = [issued(federation, f"n{number}") for number in range(20)]
     federation.start_agent("global", "edge")
@@ -142,17 +132,12 @@ def test_hsm_outage_blocks_only_certificate_issuance(
     wait_until(lambda: renew(federation, nodes[1]), "a renewal")
     with halted_module(controller.pid):
         goes_on("hung")
-        wait_until(
-            lambda: "timed out waiting for the PKCS#11 token" in controller.log_path.read_text(),
-            "the log line",
-        )
+        wait_until(lambda: "timed out waiting for the PKCS#11 token" in controller.log_path.read_text(), "the log line")
         controller.process.terminate()
         assert controller.process.wait(DEADLINE_S) == 0
 
     for_backups = [each.path for each in list_referenced_files(load_config(settings))]
-    for path in filter(
-        Path.is_file, (*for_backups, *federation.host_dir("global").rglob("*"), controller.log_path)
-    ):
+    for path in filter(Path.is_file, (*for_backups, *federation.host_dir("global").rglob("*"), controller.log_path)):
         assert PIN.encode() not in path.read_bytes(), path
 
 

@@ -53,9 +53,7 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
         return str(drift["compliance"]["state"]).removeprefix("COMPLIANCE_STATE_")
 
-    wait_until(
-        lambda: "peering_rules" in ctl.run("describe", "node", NODE, "-o", "wide").out, "the values"
-    )
+    wait_until(lambda: "peering_rules" in ctl.run("describe", "node", NODE, "-o", "wide").out, "the values")
     follow(set_limits)
     certificate, down = "interconnect.stir_certificate", "interconnect.peering_rules_down"
     assert outside() == {certificate, down}

@@ -35,52 +35,33 @@ def test_doctor_finds_no_problem_on_hosts_that_joined_by_dns_name(tmp_path: Path
     with LocalFederation(tmp_path, [plan]) as federation:
         federation.advertised_host = "localhost"
         federation.start_all()
-        ctl = Ctl.at(
-            federation, "global", SOUVERIX_SERVER_NAME=federation.certificates.server_name("global")
-        )
+        ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=federation.certificates.server_name("global"))
         join_zone(federation, create_token(ctl, "global", "--child=zone"))
         token = create_token(ctl, "zone", "--node=edge-1")
-        node, settings = (
-            [sys.executable, "-m", "souverix.node.main"],
-            f"--config={tmp_path / 'node.toml'}",
-        )
-        forked_programs.run(
-            [*node, "join", token, settings, f"--state-dir={tmp_path / 'node'}"]
-        ).check_returncode()
+        node, settings = ([sys.executable, "-m", "souverix.node.main"], f"--config={tmp_path / 'node.toml'}")
+        forked_programs.run([*node, "join", token, settings, f"--state-dir={tmp_path / 'node'}"]).check_returncode()
         federation.start_program("edge-1", [*node, "run", settings])
         wait_until(lambda: "LIVE" in ctl("get", "nodes").out, "the node at the root")
 
         @eventually
         def _() -> None:
             for domain in ("global", "zone"):
-                assert (
-                    "warning"
-                    not in run_controller("doctor", "--config", federation.config_path(domain)).out
-                )
+                assert "warning" not in run_controller("doctor", "--config", federation.config_path(domain)).out
             assert "warning" not in ctl("doctor").out
             report = forked_programs.run([*node, "doctor", settings])
             assert report.returncode == 0
             assert "warning" not in report.stdout
 
 
-def test_a_replica_checks_for_etcd_before_it_uses_its_token(
-    tmp_path: Path, etcd_binary: Path
-) -> None:
+def test_a_replica_checks_for_etcd_before_it_uses_its_token(tmp_path: Path, etcd_binary: Path) -> None:
     with LocalFederation(tmp_path, [DomainPlan("global", log="embedded")]) as federation:
         federation.start_all()
         federation.stop()
-        run_controller(
-            "move-log", "--config", federation.config_path("global"), f"--member-port={free_port()}"
-        )
+        run_controller("move-log", "--config", federation.config_path("global"), f"--member-port={free_port()}")
         federation.start_all()
         ctl = Ctl.at(federation, "global")
         token, other_token = (create_token(ctl, "--replica=r2") for _ in range(2))
-        join = (
-            "join",
-            token,
-            f"--member-port={free_port()}",
-            *federation.host_options("global", 2),
-        )
+        join = ("join", token, f"--member-port={free_port()}", *federation.host_options("global", 2))
 
         assert "does not apply to a replica" in run_controller(*join, "--log=sqlite", code=2).err
         assert "etcd not found" in run_controller(*join, "--etcd-binary=missing", code=1).err
@@ -93,17 +74,13 @@ def test_a_replica_checks_for_etcd_before_it_uses_its_token(
         assert "LEARNER" in ctl("get", "replicas").out
 
         run_controller(*join)
-        assert (
-            "the token was not used" in run_controller("join", other_token, *join[2:], code=1).err
-        )
+        assert "the token was not used" in run_controller("join", other_token, *join[2:], code=1).err
 
 
 @pytest.mark.usefixtures("etcd_binary")
 def test_a_manually_installed_parent_admits_a_child_after_a_failover(tmp_path: Path) -> None:
     plan = DomainPlan("global", kind="global", level="global", replicas=2)
-    with LocalFederation(
-        tmp_path, [plan], setup=Setup.OFFLINE_CA, enrolling=["global"]
-    ) as federation:
+    with LocalFederation(tmp_path, [plan], setup=Setup.OFFLINE_CA, enrolling=["global"]) as federation:
         federation.start_etcd("global")
         first = federation.start_controller("global", 1)
         federation.wait_for_leader("global")

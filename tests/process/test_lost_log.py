@@ -59,9 +59,7 @@ def lose_log(federation: LocalFederation, domain: str = ROOT) -> None:
 
 def controller(federation: LocalFederation, *arguments: str) -> subprocess.CompletedProcess[str]:
     config = str(federation.config_path(ROOT))
-    return forked_programs.run(
-        [sys.executable, "-m", "controller.main", *arguments, "--config", config]
-    )
+    return forked_programs.run([sys.executable, "-m", "controller.main", *arguments, "--config", config])
 
 
 def refusal(federation: LocalFederation, *options: str) -> str:
@@ -141,9 +139,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     assert incarnation(federation) > after_abandoning
 
 
-def test_zone_without_its_log_starts_and_recovers_from_its_parent(
-    federation: LocalFederation,
-) -> None:
+def test_zone_without_its_log_starts_and_recovers_from_its_parent(federation: LocalFederation) -> None:
     federation.start_all()
     with federation.clients(ZONE) as zone, federation.clients(ROOT) as root:
         zone.create_policy(ZONE, "p", "v1")

@@ -28,9 +28,7 @@ def test_replicas_and_relayed_nodes_follow_a_move(tmp_path: Path) -> None:
         ctl = Ctl.at(federation, "global")
         listeners = ",".join(federation.enrollment_address("zone", replica) for replica in (1, 2))
         relay, tunnel = federation.relay_address("relay"), federation.relay_address("tunnel")
-        federation.start_relay(
-            "zone", "relay", "--enrollment", listeners, "--enrollment-listen", tunnel
-        )
+        federation.start_relay("zone", "relay", "--enrollment", listeners, "--enrollment-listen", tunnel)
         federation.start_agent("zone", "edge-1", "--enrollment", tunnel, server=relay)
         wait_until(lambda: ctl("get", "nodes").out.count("LIVE") == 2, "the relay and its node")
         federation.processes["zone/r2"].stop()

@@ -112,9 +112,7 @@ async def test_migrated_log_retains_its_identity(
         await serve(old, [])
 
 
-async def test_trimmed_log_is_migrated_from_its_start_offset(
-    old: ControllerConfig, new: ControllerConfig
-) -> None:
+async def test_trimmed_log_is_migrated_from_its_start_offset(old: ControllerConfig, new: ControllerConfig) -> None:
     start, _ = await serve(old, COMMITS[:5])
     head, _ = await serve(old, COMMITS[5:9])
     async with open_store(old) as store:
@@ -128,11 +126,7 @@ async def test_trimmed_log_is_migrated_from_its_start_offset(
 
 @pytest.mark.parametrize(
     ("owner", "step", "can_be_served"),
-    [
-        (MovedLog, "write", "old"),
-        (EtcdImporter, "publish", "neither"),
-        (log_migration, "_retire_old_store", "new"),
-    ],
+    [(MovedLog, "write", "old"), (EtcdImporter, "publish", "neither"), (log_migration, "_retire_old_store", "new")],
 )
 async def test_interrupted_migration_leaves_at_most_one_log_and_can_be_retried(
     old: ControllerConfig, new: ControllerConfig, owner: object, step: str, can_be_served: str
@@ -152,9 +146,7 @@ async def test_interrupted_migration_leaves_at_most_one_log_and_can_be_retried(
     assert await commits_in(new) == [*COMMITS, b"later"]
 
 
-async def test_source_log_remains_usable_after_a_partial_copy(
-    old: ControllerConfig, new: ControllerConfig
-) -> None:
+async def test_source_log_remains_usable_after_a_partial_copy(old: ControllerConfig, new: ControllerConfig) -> None:
     await serve(old, COMMITS)
     with pytest.raises(Interrupted):
         await log_migration.move_log(new, interrupt)
@@ -182,9 +174,7 @@ async def test_prefix_that_contains_another_log_is_rejected(
     assert await commits_in(other_moved) == [b"other"]
 
 
-async def test_log_cannot_be_migrated_twice(
-    old: ControllerConfig, new: ControllerConfig, etcd: EtcdProcess
-) -> None:
+async def test_log_cannot_be_migrated_twice(old: ControllerConfig, new: ControllerConfig, etcd: EtcdProcess) -> None:
     await serve(old, COMMITS[:3])
     await move(new)
     await serve(new, [b"only in etcd"])
@@ -202,9 +192,7 @@ async def test_log_cannot_be_migrated_twice(
         await move(new)
 
 
-async def test_log_cannot_be_migrated_while_the_controller_runs(
-    old: ControllerConfig, new: ControllerConfig
-) -> None:
+async def test_log_cannot_be_migrated_while_the_controller_runs(old: ControllerConfig, new: ControllerConfig) -> None:
     await serve(old, COMMITS[:3])
     with lock_data_dir(old.controller.data_dir), pytest.raises(StoreInUse):
         await move(new)

@@ -23,14 +23,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles, read_ca, write_identity, write_roots
 from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import new_tls_key, to_pem
-from souverix.v1 import (
-    attention_pb2,
-    audit_pb2,
-    connectivity_pb2,
-    controller_pb2,
-    node_pb2,
-    revocation_pb2,
-)
+from souverix.v1 import attention_pb2, audit_pb2, connectivity_pb2, controller_pb2, node_pb2, revocation_pb2
 from tests import forked_programs
 from tests.certificates import authority_below
 from tools.lab.certificates import TRUST_DOMAIN
@@ -45,9 +38,7 @@ TREE = [
     DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
     DomainPlan(REGION, ROOT, kind="region", level="regional", log="sqlite"),
     # Writes at the zone are the region's to make, so that they go over the link that is renewed.
-    DomainPlan(
-        ZONE, REGION, log="sqlite", master_of_record="region-a-control", can_modify_policies=False
-    ),
+    DomainPlan(ZONE, REGION, log="sqlite", master_of_record="region-a-control", can_modify_policies=False),
     DomainPlan(SIBLING, REGION, log="sqlite"),
 ]
 NODE, RELAY = "n1", "relay-1"
@@ -85,10 +76,7 @@ class Secured:
 
     def refused(self, tls: ClientTls | None) -> grpc.RpcError:
         """How a call to the zone's controller fails."""
-        with (
-            Clients(self.federation.address(ZONE), tls) as clients,
-            pytest.raises(grpc.RpcError) as refusal,
-        ):
+        with Clients(self.federation.address(ZONE), tls) as clients, pytest.raises(grpc.RpcError) as refusal:
             clients.stub.GetStatus(STATUS, timeout=DEADLINE_S)
         return refusal.value
 
@@ -174,9 +162,7 @@ def test_client_without_a_valid_certificate_is_rejected(secured: Secured, tmp_pa
     assert secured.refused(None).code() is grpc.StatusCode.UNAVAILABLE
     unproved = ClientTls(good.roots_pem, good.server_name)
     assert secured.refused(unproved).code() is grpc.StatusCode.UNAVAILABLE
-    stranger = authority_below(
-        new_root(new_tls_key(), TRUST_DOMAIN, ROOT, datetime.now(UTC)), ZONE, datetime.now(UTC)
-    )
+    stranger = authority_below(new_root(new_tls_key(), TRUST_DOMAIN, ROOT, datetime.now(UTC)), ZONE, datetime.now(UTC))
     alien = issued(tmp_path / "alien", stranger)
     shown = ClientTls(good.roots_pem, good.server_name, alien.key_pem, alien.chain_pem)
     assert secured.refused(shown).code() is grpc.StatusCode.UNAVAILABLE
@@ -203,9 +189,7 @@ def test_zone_ca_cannot_issue_identities_for_a_sibling(secured: Secured, tmp_pat
     now = datetime.now(UTC)
     lost = read_ca(certificates.authority(SIBLING), None, now)
     false = issued(tmp_path / "false", authority_below(lost, ZONE, now))
-    at_the_zone = ClientTls(
-        false.roots_pem, certificates.client_tls(ZONE).server_name, false.key_pem, false.chain_pem
-    )
+    at_the_zone = ClientTls(false.roots_pem, certificates.client_tls(ZONE).server_name, false.key_pem, false.chain_pem)
     refusal = secured.refused(at_the_zone)
     assert refusal.code() is grpc.StatusCode.UNAUTHENTICATED
     assert reason_of(refusal) == "CERTIFICATE_ISSUER_UNKNOWN"
@@ -221,12 +205,8 @@ def test_zone_ca_cannot_issue_identities_for_a_sibling(secured: Secured, tmp_pat
 async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.ConnectResponse:
     """The answer to an agent that calls itself a node, with the certificate of a directory."""
     credentials = TrustFiles.in_directory(directory).read()
-    tls = ClientTls.from_credentials(
-        credentials, get_node_server_name(credentials.controller_name())
-    )
-    hello = nodelink_pb2.AgentHello(
-        node=node, source="made-up", run="made-up", public_key=bytes(32), agent_version="1"
-    )
+    tls = ClientTls.from_credentials(credentials, get_node_server_name(credentials.controller_name()))
+    hello = nodelink_pb2.AgentHello(node=node, source="made-up", run="made-up", public_key=bytes(32), agent_version="1")
     async with open_channel(address, (), tls) as channel:
         call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect(timeout=DEADLINE_S)
         await call.write(nodelink_pb2.ConnectRequest(hello=hello))
@@ -249,9 +229,7 @@ def test_impostor_is_rejected_without_recording_a_node_incident(secured: Secured
     assert secured.is_live(NODE)
 
 
-def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certificate(
-    secured: Secured,
-) -> None:
+def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certificate(secured: Secured) -> None:
     """Told at the region, heard of by the zone: of a node that dials itself, and of one behind a relay."""
     federation, certificates = secured.federation, secured.federation.certificates
     federation.start_agent(ZONE, "n5", *QUICK)
@@ -319,17 +297,14 @@ def test_every_certificate_is_renewed_under_load_and_nothing_is_lost(secured: Se
             certificates.issue(plan.domain, Kind.CONTROLLER, plan.controller)
         certificates.issue(ZONE, Kind.NODE, NODE)
         for plan in TREE:
-            leaf = TrustFiles.in_directory(
-                certificates.leaf(plan.domain, Kind.CONTROLLER, plan.controller)
-            )
+            leaf = TrustFiles.in_directory(certificates.leaf(plan.domain, Kind.CONTROLLER, plan.controller))
             wanted = fingerprint(leaf.read().leaf)
             address = federation.address(plan.domain)
             wait_until(partial(shows, address, wanted), f"the new one shown by {plan.domain}")
         for domain in (REGION, ZONE, SIBLING):
             log = federation.processes[f"{domain}/r1"].log_path
             wait_until(
-                partial(says, log, "switched the parent link to the renewed certificate"),
-                f"{domain} changed over",
+                partial(says, log, "switched the parent link to the renewed certificate"), f"{domain} changed over"
             )
     finally:
         done.set()

@@ -15,13 +15,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from controller.app import run_replica
-from controller.config.sections import (
-    ControllerConfig,
-    ControllerSection,
-    ListenSection,
-    LogSection,
-    TrustSection,
-)
+from controller.config.sections import ControllerConfig, ControllerSection, ListenSection, LogSection, TrustSection
 from controller.pki.signing import Ed25519Signer
 from controller.replica import log_freshness
 from controller.replica.genesis import create_genesis
@@ -94,9 +88,7 @@ def _soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def replica(
-    directory: Path, name: str, endpoint: str, root: Ed25519Signer
-) -> AsyncIterator[Asked]:
+async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer) -> AsyncIterator[Asked]:
     """A replica of the root's controller, once it serves."""
     config = ControllerConfig(
         ControllerSection("global-control", "global", directory / name, replica=name),
@@ -105,10 +97,7 @@ async def replica(
         # The standby must not take over, however slow the machine is.
         LogSection(endpoints=(endpoint,), lease_ttl_s=60.0),
     )
-    async with (
-        run_replica(config) as started,
-        grpc.aio.insecure_channel(config.listen.address) as channel,
-    ):
+    async with run_replica(config) as started, grpc.aio.insecure_channel(config.listen.address) as channel:
         await started.wait_until_replayed()
         await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
         asked = Asked(channel)
@@ -125,10 +114,7 @@ async def test_disconnected_replica_reports_staleness_and_rejects_current_reads(
     signer.save(tmp_path / "key.pem")
     genesis = create_genesis(root, signer, "global-control", "global")
     (tmp_path / "genesis.bin").write_bytes(genesis.SerializeToString())
-    async with (
-        TcpProxy("127.0.0.1", etcd.port) as link,
-        replica(tmp_path, "r1", etcd.endpoint, root) as leader,
-    ):
+    async with TcpProxy("127.0.0.1", etcd.port) as link, replica(tmp_path, "r1", etcd.endpoint, root) as leader:
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 with contextlib.suppress(grpc.aio.AioRpcError):

@@ -37,10 +37,7 @@ class Running:
             create = node_pb2.CreateNodeRequest(node_id=node, domain=DOMAIN)
             clients.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
             transit = node_pb2.TransitionNodeRequest(
-                name=f"nodes/{node}",
-                transition=QUARANTINE,
-                reason="seal broken",
-                exit_condition="new seal",
+                name=f"nodes/{node}", transition=QUARANTINE, reason="seal broken", exit_condition="new seal"
             )
             clients.stub.TransitionNode(transit, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
@@ -66,9 +63,7 @@ def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
     with (
         WebhookReceiver() as hook,
         SyslogReceiver() as siem,
-        LocalFederation(
-            tmp_path / "federation", plans, lease_ttl_s=STEADY_LEASE_TTL_S
-        ) as federation,
+        LocalFederation(tmp_path / "federation", plans, lease_ttl_s=STEADY_LEASE_TTL_S) as federation,
     ):
         federation.configure(
             DOMAIN,

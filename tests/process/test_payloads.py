@@ -54,9 +54,7 @@ class Tree:
         digest = sha256_digest(content)
 
         def pieces() -> Iterator[payload_pb2.UploadPayloadRequest]:
-            yield payload_pb2.UploadPayloadRequest(
-                digest=digest, size_bytes=len(content), domain=ZONE
-            )
+            yield payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=len(content), domain=ZONE)
             for at in range(0, len(content), CHUNK_BYTES):
                 yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
@@ -138,9 +136,7 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component="app", version=str(version), digest=digest
         )
-        request = artifact_pb2.CreateArtifactRequest(
-            domain=ROOT, artifact_id=f"app-{version}", spec=spec
-        )
+        request = artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"app-{version}", spec=spec)
         tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S)
     listing = artifact_pb2.ListArtifactsRequest(domain=ROOT)
     operator = tree.federation.certificates.client_tls(ZONE, of=ROOT)
@@ -175,9 +171,7 @@ def test_killed_zone_resumes_its_download(tree: Tree) -> None:
 def test_tampered_content_is_rejected_and_downloaded_again(tree: Tree) -> None:
     digest = tree.upload()
     tree.fetch(digest, "n1")
-    with (tree.federation.data_dir(ZONE) / "payloads/cached" / payload_file_name(digest)).open(
-        "r+b"
-    ) as file:
+    with (tree.federation.data_dir(ZONE) / "payloads/cached" / payload_file_name(digest)).open("r+b") as file:
         file.write(b"tampered")
     with pytest.raises(PayloadCorrupt):
         tree.fetch(digest, "n2")
@@ -213,9 +207,7 @@ def test_daily_quota_survives_restarts_and_the_zone_reports_pending_downloads(tr
     tree.fetch(digest, "n1")
 
 
-def test_update_reports_that_it_is_waiting_for_the_download_window(
-    tree: Tree, tmp_path: Path
-) -> None:
+def test_update_reports_that_it_is_waiting_for_the_download_window(tree: Tree, tmp_path: Path) -> None:
     federation, digest = tree.federation, tree.upload()
     ctl = Ctl.at(federation, ROOT)
     ctl(

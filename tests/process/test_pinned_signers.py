@@ -94,9 +94,7 @@ class Site:
             return self.installed() == version and not (self.directory / ".staged").exists()
 
         wait_until(is_done, f"version {version}")
-        wait_until(
-            lambda: verified.items() <= self.verification().items(), f"{verified} at the top"
-        )
+        wait_until(lambda: verified.items() <= self.verification().items(), f"{verified} at the top")
 
     def installed(self) -> str:
         file = self.directory / "current/what"
@@ -105,10 +103,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    plans = [
-        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, TOP, log="sqlite"),
-    ]
+    plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     directory = tmp_path / NODE
     directory.mkdir()
     (directory / "node.toml").write_text(
@@ -168,15 +163,9 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
         (("5", ""), "no artifact is registered for the version"),
         (("6", evil), "the release is not signed"),
         (("7", evil, evil, THIEF.statement(evil, "7", 7)), "no release statement"),
-        (
-            ("4", evil, new, BUILD.statement(new, "4", 4)),
-            "the artifact does not match the signed digest",
-        ),
+        (("4", evil, new, BUILD.statement(new, "4", 4)), "the artifact does not match the signed digest"),
         (("9", old, old, BUILD.statement(old, "1", 1)), "build signed this artifact as app 1"),
-        (
-            ("1", old, old, BUILD.statement(old, "1", 1)),
-            "downgrade not allowed: release counter 1 is below 3",
-        ),
+        (("1", old, old, BUILD.statement(old, "1", 1)), "downgrade not allowed: release counter 1 is below 3"),
     ]
     for lie, cause in lies:
         site.lie(*lie)
@@ -257,10 +246,7 @@ def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: 
         ({FILES_KEY: {"app.conf": f"run {run}"}}, "not allowed to set file app.conf"),
         ({FILES_KEY: {"motd": escape}}, "motd, line 1"),
         ({"name": f"a\nrun {run}\n"}, "values.name contains a line break"),
-        (
-            {"name": f"wrong $({run}) {escape}", "validate": run},
-            "validation failed: name wrong $(touch",
-        ),
+        ({"name": f"wrong $({run}) {escape}", "validate": run}, "validation failed: name wrong $(touch"),
     ]
     for number, (values, cause) in enumerate(lies):
         desired = action_pb2.ResolvedConfig()

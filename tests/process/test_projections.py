@@ -25,9 +25,7 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFedera
         yield running
 
 
-def test_supply_chain_views_filter_by_domain_tag_policy_and_time(
-    federation: LocalFederation,
-) -> None:
+def test_supply_chain_views_filter_by_domain_tag_policy_and_time(federation: LocalFederation) -> None:
     with new_site(federation, "north") as site:
         ctl, node = site.ctl, site.add_node()
         site.await_reports()
@@ -43,9 +41,7 @@ def test_supply_chain_views_filter_by_domain_tag_policy_and_time(
             return node.id in ctl("get", *view.split(), *options, "-o", "json", code=code).out
 
         unverified, affected = "unverified-nodes", "affected-nodes openssl --unknown"
-        wait_until(
-            lambda: includes_node(unverified) and includes_node(affected), "the node in both views"
-        )
+        wait_until(lambda: includes_node(unverified) and includes_node(affected), "the node in both views")
         for view in (unverified, affected):
             assert not includes_node(view, domain="south")
             assert not includes_node(view, tag="other")
@@ -56,9 +52,7 @@ def test_supply_chain_views_filter_by_domain_tag_policy_and_time(
         assert not includes_node(affected, code=2, until=untagged)
 
 
-def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(
-    federation: LocalFederation,
-) -> None:
+def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(federation: LocalFederation) -> None:
     with new_site(federation, "west") as site:
         ctl, present, absent = site.ctl, site.add_node(), site.add_node("app", "modem")
 

@@ -36,10 +36,7 @@ def assert_live(ctl: Ctl, *, through: str) -> None:
 
 
 def test_a_relay_loses_no_report_when_it_restarts_or_is_killed(tmp_path: Path) -> None:
-    with (
-        new_federation(tmp_path) as federation,
-        LinkProxy(federation.address(ROOT)) as uplink,
-    ):
+    with new_federation(tmp_path) as federation, LinkProxy(federation.address(ROOT)) as uplink:
         federation.start_all()
         ctl, address = Ctl.at(federation, ROOT), federation.relay_address("relay-1")
         state_dir, data_dir = tmp_path / "relay-relay-1", federation.data_dir(ROOT)
@@ -60,19 +57,14 @@ def test_a_relay_loses_no_report_when_it_restarts_or_is_killed(tmp_path: Path) -
 
         @eventually
         def _() -> None:
-            assert (
-                last_buffered_report(state_dir, "edge-1")
-                >= last_logged_report(data_dir, "edge-1") + 5
-            )
+            assert last_buffered_report(state_dir, "edge-1") >= last_logged_report(data_dir, "edge-1") + 5
 
         relay.kill()
         agent.kill()
         buffered = last_buffered_report(state_dir, "edge-1")
         uplink.heal()
         federation.start_relay(ROOT, "relay-1", server=uplink.endpoint)
-        wait_until(
-            lambda: last_logged_report(data_dir, "edge-1") >= buffered, "the buffered reports"
-        )
+        wait_until(lambda: last_logged_report(data_dir, "edge-1") >= buffered, "the buffered reports")
 
         federation.start_agent(ROOT, "edge-1", *FREQUENT_REPORTS, server=address)
         assert_live(ctl, through="relay-1")
@@ -86,9 +78,7 @@ def test_a_node_bypasses_a_hung_relay_and_can_return_to_it(tmp_path: Path) -> No
         relay = federation.start_relay(ROOT, "relay-1")
         with LinkProxy(federation.address(ROOT)) as direct:
             direct.cut()
-            agent = federation.start_agent(
-                ROOT, "edge-1", *FREQUENT_REPORTS, server=f"{address},{direct.endpoint}"
-            )
+            agent = federation.start_agent(ROOT, "edge-1", *FREQUENT_REPORTS, server=f"{address},{direct.endpoint}")
             assert_live(ctl, through="relay-1")
 
             relay.pause()

@@ -14,9 +14,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
 
-def test_node_installs_the_content_for_its_platform_or_stays_unchanged(
-    tmp_path: Path,
-) -> None:
+def test_node_installs_the_content_for_its_platform_or_stays_unchanged(tmp_path: Path) -> None:
     settings = ""
     for name in ("app", "dock"):
         (tmp_path / name).mkdir()
@@ -45,14 +43,7 @@ def test_node_installs_the_content_for_its_platform_or_stays_unchanged(
         ctl = Ctl.at(federation, "global")
 
         def create(name: str, kind: str, version: str, *content: str) -> str:
-            details = (
-                "--kind",
-                kind,
-                "--component",
-                name.partition("-")[0],
-                "--component-version",
-                version,
-            )
+            details = ("--kind", kind, "--component", name.partition("-")[0], "--component-version", version)
             return ctl.run("create", "artifact", f"global/{name}", *details, *content).err
 
         foreign = f"--platform=s390x={packed('foreign')}"
@@ -65,40 +56,24 @@ def test_node_installs_the_content_for_its_platform_or_stays_unchanged(
             foreign,
             f"--platform={os.uname().machine}={packed('tested')}",
         )
-        assert "releases are immutable" in create(
-            "app-2", "files", "2.0", "--payload", packed("untested")
-        )
+        assert "releases are immutable" in create("app-2", "files", "2.0", "--payload", packed("untested"))
         create("app-3", "files", "3.0", foreign)
         wait_until(lambda: " LIVE " in ctl.run("get", "node", "n1").out, "the node")
         ctl("set", "domain", "global", "--drift-correction", "correct")
-        ctl(
-            "set",
-            "desired-state",
-            "n1",
-            "--version",
-            "app=2.0",
-            "--version",
-            "dock=2.0",
-        )
+        ctl("set", "desired-state", "n1", "--version", "app=2.0", "--version", "dock=2.0")
         wait_until(lambda: runs("app", "tested") and runs("dock", "firmware"), "both releases")
         wait_until(
-            lambda: (
-                {"n1", "AFFECTED", "app"}
-                <= {*ctl("get", "affected-nodes", "logger", "<2.17").out.split()}
-            ),
+            lambda: {"n1", "AFFECTED", "app"} <= {*ctl("get", "affected-nodes", "logger", "<2.17").out.split()},
             "the library in the SBOM of what the node has measured",
         )
         wait_until(
-            lambda: "running version of these components: dock\n" in ctl("get", "sboms", "n1").err,
-            "the lineage",
+            lambda: "running version of these components: dock\n" in ctl("get", "sboms", "n1").err, "the lineage"
         )
 
         assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
         ctl("delete", "artifact", "global/dock-2", "--force")
         ctl("set", "desired-state", "n1", "--version", "app=3.0")
         reported = "version 3.0 is blocked: domains/global/artifacts/app-3 supports only s390x"
-        wait_until(
-            lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report"
-        )
+        wait_until(lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report")
         assert runs("app", "tested")
         assert runs("dock", "firmware")

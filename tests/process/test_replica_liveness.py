@@ -84,10 +84,7 @@ def test_failures_are_reported_with_supervised_etcd(tmp_path: Path, etcd_binary:
 def test_failures_are_reported_with_external_etcd_and_a_prefix_scoped_user(
     tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
 ) -> None:
-    members = [
-        EtcdProcess(start_process, etcd_binary, tmp_path / name, "--bcrypt-cost=4", name=name)
-        for name in "abc"
-    ]
+    members = [EtcdProcess(start_process, etcd_binary, tmp_path / name, "--bcrypt-cost=4", name=name) for name in "abc"]
     for member in members:
         member.join(members, "new")
         member.launch()
@@ -126,10 +123,7 @@ def test_failures_are_reported_with_external_etcd_and_a_prefix_scoped_user(
             _expect(
                 client,
                 f"1 of 2 replicas up, etcd endpoint {members[2].endpoint} down, fault tolerance 0",
-                [
-                    "An etcd member of global-control is down",
-                    "Replica r2 of global-control is down",
-                ],
+                ["An etcd member of global-control is down", "Replica r2 of global-control is down"],
             )
             federation.start_controller(ROOT, 2)
             _expect(

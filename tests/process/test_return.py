@@ -25,10 +25,7 @@ PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
     """A controller that closes a connection after six seconds of silence."""
     with LocalFederation(
-        tmp_path_factory.mktemp("federation"),
-        PLANS,
-        lease_ttl_s=STEADY_LEASE_TTL_S,
-        heartbeat_interval_s=1,
+        tmp_path_factory.mktemp("federation"), PLANS, lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=1
     ) as federation:
         federation.configure(ROOT, "connectivity.autonomous_after_s = 1.0")
         federation.start_all()
@@ -49,9 +46,7 @@ def wait_for(federation: LocalFederation, node: str, condition: str) -> node_pb2
         return client.call(node_pb2.GetNodeRequest(name=f"nodes/{node}")).node
 
 
-def replay_in(
-    federation: LocalFederation, node: str, state: str, min_staged: int
-) -> reconnect_pb2.Reconnect:
+def replay_in(federation: LocalFederation, node: str, state: str, min_staged: int) -> reconnect_pb2.Reconnect:
     """Returns the node's latest replay once it has this state and enough staged reports."""
 
     def check() -> reconnect_pb2.Reconnect:
@@ -69,13 +64,8 @@ def add_backlog(federation: LocalFederation, node: str, reports: int) -> None:
     """Appends reports of 10 kB each to the backlog of a stopped agent."""
     state = node_pb2.ActualState(components=running_app("2.0.0", {"text": "x" * 10_000}))
     row = (node, "actual_state", nodelink_pb2.Report(actual_state=state).SerializeToString())
-    with (
-        closing(sqlite3.connect(federation.directory / f"agent-{node}/agent.db")) as database,
-        database,
-    ):
-        database.executemany(
-            "INSERT INTO report (node, kind, body) VALUES (?, ?, ?)", [row] * reports
-        )
+    with closing(sqlite3.connect(federation.directory / f"agent-{node}/agent.db")) as database, database:
+        database.executemany("INSERT INTO report (node, kind, body) VALUES (?, ?, ?)", [row] * reports)
 
 
 def test_a_frozen_agent_is_autonomous_until_it_resumes(federation: LocalFederation) -> None:
@@ -87,9 +77,7 @@ def test_a_frozen_agent_is_autonomous_until_it_resumes(federation: LocalFederati
     wait_for(federation, "frozen", "mode = LIVE")
 
 
-def test_a_killed_agent_resumes_an_interrupted_replay(
-    federation: LocalFederation, link: LinkProxy
-) -> None:
+def test_a_killed_agent_resumes_an_interrupted_replay(federation: LocalFederation, link: LinkProxy) -> None:
     agent = federation.start_agent(ROOT, "killed", server=link.endpoint)
     wait_for(federation, "killed", "phase = ACTIVE")
     agent.kill()

@@ -145,9 +145,7 @@ def test_a_node_that_moves_does_not_run_a_script_again(site: Site, tmp_path: Pat
 # Several sources.
 
 
-def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(
-    site: Site, tmp_path: Path
-) -> None:
+def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(site: Site, tmp_path: Path) -> None:
     node = site.add_node()
     site.await_reports()
     (tmp_path / "password").write_text("open sesame")
@@ -201,11 +199,7 @@ def test_undo_does_not_roll_back_an_irreversible_release(site: Site) -> None:
 
 def test_rename_does_not_roll_back_an_irreversible_release(site: Site, tmp_path: Path) -> None:
     def apply(name: str, version: str) -> str:
-        spec = {
-            "components": {"app": {"targetVersion": version}},
-            "priority": 1,
-            "strategy": {"soakTime": "1s"},
-        }
+        spec = {"components": {"app": {"targetVersion": version}}, "priority": 1, "strategy": {"soakTime": "1s"}}
         policy = {"policy": {"name": f"{site.domain}/{name}", "spec": spec}}
         (file := tmp_path / "fleet.yaml").write_text(yaml.safe_dump_all([{"owner": "ops"}, policy]))
         return site.ctl("apply", "--prune", "--yes", "-f", file).out
@@ -270,9 +264,7 @@ def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site:
     assert node.starts() == ["app 2.0", "app 3.0", "app 3.0", "app 1.0"]
 
 
-def test_soak_failure_rolls_back_to_the_preinstalled_release(
-    site: Site,
-) -> None:
+def test_soak_failure_rolls_back_to_the_preinstalled_release(site: Site) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -298,9 +290,7 @@ def test_components_update_in_order_and_roll_back_together(site: Site) -> None:
     assert "app" in rollout.explains("UNSAFE", {node.id: "failed"})[node.id]
 
 
-def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(
-    site: Site,
-) -> None:
+def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(site: Site) -> None:
     # The update stays open until the agent has the command.
     log = f"../../agent-{site.domain}-1.log"
     waiting = f"until {CHECK} || grep -q command_accepted {log}; do sleep 0.1; done"

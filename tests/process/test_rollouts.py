@@ -91,9 +91,7 @@ def running(tmp_path: Path) -> Iterator[Running]:
             for node, domain in NODES.items():
                 found.start_agent(node, domain)
             top, listing = found.at(TOP), ("get", "nodes", "--subtree")
-            wait_until(
-                lambda: top(*listing).out.count(" LIVE ") == len(NODES), "all nodes at the top"
-            )
+            wait_until(lambda: top(*listing).out.count(" LIVE ") == len(NODES), "all nodes at the top")
             yield found
 
 

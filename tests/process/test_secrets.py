@@ -44,19 +44,11 @@ start_timeout_s = 2
         federation.start_agent(ROOT, "gw", "--config", str(settings))
         ctl = Ctl.at(federation, ROOT)
         ctl("wait", "node", "gw", "--for", "phase=ACTIVE")
-        eventually(
-            lambda: ctl(
-                "set", "desired-state", "gw", secret("own", OWN), f"--config=gateway:note={PUBLIC}"
-            )
-        )
+        eventually(lambda: ctl("set", "desired-state", "gw", secret("own", OWN), f"--config=gateway:note={PUBLIC}"))
         for verb, password in (("create", OLD), ("set", CURRENT)):
             ctl(verb, "policy", "global/base", secret("password", password))
             ctl("command", "apply-desired", "gw", "--wait")
-            assert json.loads(config.read_text()) == {
-                "password": password,
-                "own": OWN,
-                "note": PUBLIC,
-            }
+            assert json.loads(config.read_text()) == {"password": password, "own": OWN, "note": PUBLIC}
             ctl("wait", "node", "gw", "--for", "drift.state=IN_SPEC")
 
         wrong = ("command", "apply-config", "--domain", ROOT, secret("password", WRONG))
@@ -72,11 +64,7 @@ start_timeout_s = 2
         assert shows(archive.read_bytes(), "AUTH [secret], previously [secret]")
 
         ctl("backup", "create", "--out", str(searched / "backup.tar"))
-        run_controller(
-            "support-bundle",
-            f"--config={federation.config_path(ROOT)}",
-            f"--out={searched}/support.tar.gz",
-        )
+        run_controller("support-bundle", f"--config={federation.config_path(ROOT)}", f"--out={searched}/support.tar.gz")
         assert (searched / "support.tar.gz").exists()
         (searched / "node.json").write_text(ctl("describe", "node", "gw", "-o", "json").out)
 

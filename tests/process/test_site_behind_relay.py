@@ -95,17 +95,13 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
 def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_machine(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(
-        forked_programs.CONSTANTS, "souverix.node.link.renewing.INITIAL_PAUSE_S", 0.3
-    )
+    monkeypatch.setitem(forked_programs.CONSTANTS, "souverix.node.link.renewing.INITIAL_PAUSE_S", 0.3)
     links = (site.uplink, *site.listeners)
     for link in links:
         link.cut()
     site.start_relay(tls=site.expired(Kind.RELAY, RELAY))
     site.start_agent("edge-1", tls=site.expired(Kind.NODE, "edge-1"))
-    wait_until(
-        lambda: "when it cannot reach a controller" in site.log("edge-1"), "a failed recovery"
-    )
+    wait_until(lambda: "when it cannot reach a controller" in site.log("edge-1"), "a failed recovery")
     wait_until(lambda: "enrollment_not_forwarded" in site.log(RELAY), "the relay's word of it")
     for link in links:
         link.heal()
@@ -124,9 +120,7 @@ def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_mac
     site.wait_until_live("edge-2")
 
 
-def test_relay_restart_during_a_download_does_not_fail_the_update(
-    site: Site, tmp_path: Path
-) -> None:
+def test_relay_restart_during_a_download_does_not_fail_the_update(site: Site, tmp_path: Path) -> None:
     content, release = os.urandom(2_000_000), tmp_path / "release.tar"
     with tarfile.open(release, "w") as archive:
         member = tarfile.TarInfo("program")
@@ -139,9 +133,7 @@ def test_relay_restart_during_a_download_does_not_fail_the_update(
     )
     installed, settings = tmp_path / "gateway", tmp_path / "node.toml"
     installed.mkdir()
-    settings.write_text(
-        f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{installed}' }}\n"
-    )
+    settings.write_text(f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{installed}' }}\n")
     site.start_relay()
     site.start_agent("edge-1", "--config", str(settings))
     site.wait_until_live("edge-1")

@@ -25,9 +25,7 @@ NODES_A_LIFE = 60
 
 @pytest.fixture
 def federation(tmp_path: Path) -> Iterator[LocalFederation]:
-    with LocalFederation(
-        tmp_path, [DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")]
-    ) as running:
+    with LocalFederation(tmp_path, [DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")]) as running:
         running.start_all()
         running.wait_for_leader(DOMAIN)
         yield running
@@ -37,9 +35,7 @@ def create(client: Clients, ids: list[str]) -> None:
     reply = client.stub.BatchCreateNodes(
         node_pb2.BatchCreateNodesRequest(
             items=[
-                node_pb2.CreateNodeRequest(
-                    node_id=node, spec=node_pb2.NodeSpec(display_name=f"the node {node}")
-                )
+                node_pb2.CreateNodeRequest(node_id=node, spec=node_pb2.NodeSpec(display_name=f"the node {node}"))
                 for node in ids
             ]
         ),
@@ -52,9 +48,7 @@ def create(client: Clients, ids: list[str]) -> None:
 def names(client: Clients, ids: list[str]) -> list[str]:
     return [
         client.stub.GetNode(
-            node_pb2.GetNodeRequest(name=f"nodes/{node}"),
-            timeout=DEADLINE_S,
-            metadata=PRINCIPAL,
+            node_pb2.GetNodeRequest(name=f"nodes/{node}"), timeout=DEADLINE_S, metadata=PRINCIPAL
         ).node.spec.display_name
         for node in ids
     ]
@@ -73,9 +67,7 @@ def told(federation: LocalFederation, message: str) -> list[dict[str, Any]]:
     return [line for line in said if line["message"] == message]
 
 
-def test_killed_controller_recovers_all_acknowledged_writes(
-    federation: LocalFederation,
-) -> None:
+def test_killed_controller_recovers_all_acknowledged_writes(federation: LocalFederation) -> None:
     ids: list[str] = []
     store = federation.data_dir(DOMAIN) / "store.sqlite"
     for life in range(KILLS):

@@ -26,14 +26,10 @@ ROOT = "global"
 
 
 @pytest.fixture(scope="module")
-def federation(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[LocalFederation]:
+def federation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
     setup = getattr(request, "param", Setup.JOIN)
     plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
-    with LocalFederation(
-        tmp_path_factory.mktemp("support"), plans, setup=setup, enrolling=[ROOT]
-    ) as running:
+    with LocalFederation(tmp_path_factory.mktemp("support"), plans, setup=setup, enrolling=[ROOT]) as running:
         running.start_all()
         yield running
 
@@ -107,9 +103,7 @@ def test_controller_bundle_contains_no_secrets(federation: LocalFederation, tmp_
         garden.plant_key(store.tls_files.key)
     else:
         garden.plant_key(federation.signing_key(ROOT))
-        garden.plant_key(
-            certificates.leaf(ROOT, Kind.CONTROLLER, "global-control") / "identity.pem"
-        )
+        garden.plant_key(certificates.leaf(ROOT, Kind.CONTROLLER, "global-control") / "identity.pem")
     signing = garden.plant(base64.b64encode(secrets.token_bytes(32)).decode())
     url = f"https://bot:{garden.plant()}@hooks.example/services/{garden.plant()}"
     text = f"""{federation.config_path(ROOT).read_text()}
@@ -134,10 +128,7 @@ def test_controller_bundle_contains_no_secrets(federation: LocalFederation, tmp_
     assert files["logs/1-program.log"].endswith("the last line\n")
 
     # The errors about wrong settings quote them.
-    mistakes = {
-        "https://bot": f"{garden.plant()} bot",
-        "[telemetry]": f'[telemetry]\ntoken = "{garden.plant()}"',
-    }
+    mistakes = {"https://bot": f"{garden.plant()} bot", "[telemetry]": f'[telemetry]\ntoken = "{garden.plant()}"'}
     if federation.setup is Setup.OFFLINE_CA:
         mistakes["[ca]"] = f'[ca]\npassphrase_file = "{garden.plant()}"'
     for old, new in mistakes.items():
@@ -169,10 +160,7 @@ def test_node_bundle_contains_no_secrets(federation: LocalFederation, tmp_path: 
     for secret_value in (first, second):
         garden.plant(secret_value)
     files = garden.bundle("souverix.node.main", "--config", garden.file(text), "--log", garden.log)
-    assert json.loads(files["settings.json"])["components"]["app"]["environment"].keys() == {
-        "LOGIN",
-        "PIN",
-    }
+    assert json.loads(files["settings.json"])["components"]["app"]["environment"].keys() == {"LOGIN", "PIN"}
     assert json.loads(files["status.json"])[0]["link"] == f"connected to {federation.address(ROOT)}"
     assert "component=app state=FAILED reason=(withheld)" in files["logs/1-program.log"]
 
@@ -184,7 +172,5 @@ def test_user_bundle_contains_no_secrets(federation: LocalFederation, tmp_path: 
     files = garden.bundle("souverix.cli.main", *server, "--tls", tls)
     assert json.loads(files["status.json"])["replica"]["controller"] == "global-control"
     token = garden.file(f"eyJh.{garden.plant()}.{garden.plant()}")
-    files = garden.bundle(
-        "souverix.cli.main", *server, "--ca", tls / "roots.pem", "--token-file", token
-    )
+    files = garden.bundle("souverix.cli.main", *server, "--ca", tls / "roots.pem", "--token-file", token)
     assert "requires a client certificate" in files["doctor.txt"]

@@ -4,22 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from souverix.v1 import (
-    conflict_pb2,
-    controller_pb2,
-    node_pb2,
-)
+from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
 from tools.lab.link_proxy import linked_zone
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 
-def test_a_kill_during_catch_up_and_late_data_from_its_connection_do_no_harm(
-    tmp_path: Path,
-) -> None:
-    with (
-        linked_zone(tmp_path, "global", "zone") as (link, federation),
-        federation.clients("global") as root,
-    ):
+def test_a_kill_during_catch_up_and_late_data_from_its_connection_do_no_harm(tmp_path: Path) -> None:
+    with linked_zone(tmp_path, "global", "zone") as (link, federation), federation.clients("global") as root:
 
         def received_events() -> int:
             return sum(length for length, _ in root.streams("zone").values())
@@ -27,10 +18,7 @@ def test_a_kill_during_catch_up_and_late_data_from_its_connection_do_no_harm(
         link.cut()
         with federation.client("zone") as client:
             for batch in range(6):
-                items = [
-                    node_pb2.CreateNodeRequest(node_id=f"n{batch}-{number}")
-                    for number in range(500)
-                ]
+                items = [node_pb2.CreateNodeRequest(node_id=f"n{batch}-{number}") for number in range(500)]
                 client.call(node_pb2.BatchCreateNodesRequest(items=items))
         link.heal()
         wait_until(lambda: received_events() > 500, "the first part of the backlog")
@@ -55,10 +43,6 @@ def test_a_kill_during_catch_up_and_late_data_from_its_connection_do_no_harm(
                 assert root.policy_version("zone", "in-flight") == "v2"
 
         assert received_events() >= 9000
-        streams = root.stub.ListStreams(
-            controller_pb2.ListStreamsRequest(domain="zone"), timeout=DEADLINE_S
-        ).streams
+        streams = root.stub.ListStreams(controller_pb2.ListStreamsRequest(domain="zone"), timeout=DEADLINE_S).streams
         assert not any(stream.unapplied_batches for stream in streams)
-        assert not root.stub.ListConflicts(
-            conflict_pb2.ListConflictsRequest(), timeout=DEADLINE_S
-        ).conflicts
+        assert not root.stub.ListConflicts(conflict_pb2.ListConflictsRequest(), timeout=DEADLINE_S).conflicts

@@ -54,10 +54,7 @@ class Told:
 
 @pytest.fixture(scope="module")
 def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
-    plans = [
-        DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, ROOT, log="sqlite"),
-    ]
+    plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
     federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
     port = free_port()
     with OtlpReceiver() as receiver, LinkProxy(federation.address(ROOT)) as link:
@@ -66,8 +63,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
             for domain in (ROOT, ZONE):
                 page = f'prometheus_address = "127.0.0.1:{port}"\n' if domain == ZONE else ""
                 federation.configure(
-                    domain,
-                    f'[telemetry]\nendpoint = "http://{receiver.address}"\ninterval_s = 0.5\n{page}',
+                    domain, f'[telemetry]\nendpoint = "http://{receiver.address}"\ninterval_s = 0.5\n{page}'
                 )
             federation.start_all()
             federation.start_agent(ZONE, NODE, *_agent_options(federation, receiver))
@@ -83,9 +79,7 @@ def _agent_options(federation: LocalFederation, receiver: OtlpReceiver) -> list[
 
 
 def _nodes(told: Told) -> set[str]:
-    nodes = json.loads(
-        told.ctl("get", "nodes", "--domain", ZONE, "--filter", "mode = LIVE")[0]
-    ).get("nodes", [])
+    nodes = json.loads(told.ctl("get", "nodes", "--domain", ZONE, "--filter", "mode = LIVE")[0]).get("nodes", [])
     return {node["id"] for node in nodes}
 
 
@@ -158,10 +152,7 @@ def test_sync_session_traces_its_phases_and_received_data(told: Told) -> None:
     def told_names() -> set[str]:
         return {each.name for each in told.receiver.spans()}
 
-    wait_until(
-        lambda: {"sync.handshake", "sync.comparing", "sync.ingest"} <= told_names(),
-        "spans of a sync session",
-    )
+    wait_until(lambda: {"sync.handshake", "sync.comparing", "sync.ingest"} <= told_names(), "spans of a sync session")
 
 
 def test_log_lines_include_the_trace_id(told: Told) -> None:
@@ -190,10 +181,7 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
     }
     told.ctl("create", "policy", f"{ROOT}/gateway", "--config", "app:port=1", "--wave", "10%")
     expected = {metric.name for metric in catalogue.METRICS} - absent
-    wait_until(
-        lambda: expected <= told.receiver.metrics("souverix-controller"),
-        f"all of {sorted(expected)}",
-    )
+    wait_until(lambda: expected <= told.receiver.metrics("souverix-controller"), f"all of {sorted(expected)}")
     of_agent = {metric.name for metric in agent_telemetry.AGENT_METRICS}
     wait_until(lambda: of_agent <= told.receiver.metrics("souverix-node"), "metrics of the agent")
 
@@ -232,6 +220,4 @@ def test_prometheus_can_scrape(told: Told) -> None:
 def test_relay_exports_forwarding_and_buffering_metrics(told: Told) -> None:
     expected = {m.name for m in (*agent_telemetry.AGENT_METRICS, *agent_telemetry.RELAY_METRICS)}
     told.federation.start_relay(ZONE, "relay-1", *_agent_options(told.federation, told.receiver))
-    wait_until(
-        lambda: expected <= told.receiver.metrics("souverix-relay"), f"all of {sorted(expected)}"
-    )
+    wait_until(lambda: expected <= told.receiver.metrics("souverix-relay"), f"all of {sorted(expected)}")

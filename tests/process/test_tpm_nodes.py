@@ -108,17 +108,13 @@ class Machine:
         copy, own = replace(self, name=f"{self.name}-copy"), self.credentials()
         shutil.copytree(self.disk, copy.disk, ignore=shutil.ignore_patterns("*.sock"))
         if tpm:
-            write_identity(
-                copy.tls, NodeKeys.from_pem(own.key_pem, tpm.tpm).to_pem(), own.certificates
-            )
+            write_identity(copy.tls, NodeKeys.from_pem(own.key_pem, tpm.tpm).to_pem(), own.certificates)
         return copy
 
     def backdate(self, age: timedelta, lifetime: timedelta) -> Credentials:
         """Replaces the certificate by an older one for the same key."""
         own, issuer = self.credentials(), self.federation.certificates.issuer(ZONE)
-        leaf = issuer.issue(
-            own.key.public_key(), Kind.NODE, self.name, datetime.now(UTC) - age, lifetime=lifetime
-        )
+        leaf = issuer.issue(own.key.public_key(), Kind.NODE, self.name, datetime.now(UTC) - age, lifetime=lifetime)
         write_identity(self.tls, own.key_pem, (leaf, *own.certificates[1:]))
         return self.credentials()
 
@@ -128,9 +124,7 @@ with_old_ca = pytest.mark.parametrize("federation", [Setup.OFFLINE_CA], indirect
 
 
 @pytest.fixture(scope="module")
-def federation(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[LocalFederation]:
+def federation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFederation]:
     setup = getattr(request, "param", Setup.JOIN)
     plan = DomainPlan(ZONE, kind="global", level="global", log="sqlite")
     directory = tmp_path_factory.mktemp("tpm")
@@ -138,12 +132,7 @@ def federation(
         pytest.MonkeyPatch.context() as patch,
         LocalFederation(directory, [plan], setup=setup, enrolling=[ZONE]) as running,
     ):
-        for name in (
-            "tpm_watch.POLL_S",
-            "tpm_watch.MAX_PAUSE_S",
-            "certificates.POLL_S",
-            "dialling.MAX_BACKOFF_S",
-        ):
+        for name in ("tpm_watch.POLL_S", "tpm_watch.MAX_PAUSE_S", "certificates.POLL_S", "dialling.MAX_BACKOFF_S"):
             patch.setitem(CONSTANTS, f"souverix.node.link.{name}", 0.5)
         # All these machines have one address.
         patch.setitem(CONSTANTS, "controller.features.enrollment.join.FAILURES_BURST", 10_000)
@@ -197,8 +186,7 @@ def listening(path: Path) -> Iterator[socket.socket]:
 def carry_operation(listener: socket.socket, tpm: Swtpm, program: RunningProcess) -> bool:
     """Lets a program use the TPM once. Returns False if it ends instead."""
     wait_until(
-        lambda: select.select([listener], [], [], 0)[0] or program.process.poll() is not None,
-        "the next operation",
+        lambda: select.select([listener], [], [], 0)[0] or program.process.poll() is not None, "the next operation"
     )
     if program.process.poll() is not None:
         return False
@@ -227,9 +215,7 @@ def test_a_listed_machine_learns_its_name_and_has_no_key_on_its_disk(
     assert machine.agent.process.wait(DEADLINE_S) == 0
 
 
-def test_enrollment_survives_power_loss_after_any_operation(
-    machine: Machine, new_tpm: NewTpm
-) -> None:
+def test_enrollment_survives_power_loss_after_any_operation(machine: Machine, new_tpm: NewTpm) -> None:
     tpm = new_tpm(endorsement_keys=["p384"])
     list_tpm(machine.federation, ZONE, machine.name, tpm)
     device = tpm.path.with_name("counted")
@@ -265,9 +251,7 @@ def test_a_node_enrolls_renews_and_recovers_through_a_relay_and_keeps_its_keys(
         machine.agent.stop()
 
 
-def test_cloned_disk_cannot_connect_and_is_reported(
-    machine: Machine, new_tpm: NewTpm, ctl: Ctl
-) -> None:
+def test_cloned_disk_cannot_connect_and_is_reported(machine: Machine, new_tpm: NewTpm, ctl: Ctl) -> None:
     machine.join_listed(new_tpm())
     machine.link()
     machine.agent.stop()
@@ -292,9 +276,7 @@ def test_node_works_during_pending_migration_and_old_clones_are_then_locked_out(
     machine.link()
     ctl("pki", "approve", ENROLLMENT.findall(waiting)[0])
     machine.wait_for("tpm_enrolled")
-    wait_until(
-        lambda: "info linked" in machine.log().partition("certificate_renewed")[2], "a new link"
-    )
+    wait_until(lambda: "info linked" in machine.log().partition("certificate_renewed")[2], "a new link")
     machine.agent.kill()
 
     copy.start()
@@ -308,9 +290,7 @@ def test_node_works_during_pending_migration_and_old_clones_are_then_locked_out(
     assert machine.credentials().tpm_keys == NodeKeys.from_pem(before[TPM_KEYS_FILE])
 
 
-def test_clone_is_disconnected_when_the_node_binds_its_tpm(
-    machine: Machine, new_tpm: NewTpm, token: Path
-) -> None:
+def test_clone_is_disconnected_when_the_node_binds_its_tpm(machine: Machine, new_tpm: NewTpm, token: Path) -> None:
     machine.join("--token-file", token)
     machine.link()
     machine.agent.stop()
@@ -342,17 +322,13 @@ def test_agent_reenrolls_after_a_tpm_clear_or_an_approved_replacement(
 
 
 @with_old_ca
-def test_unresponsive_tpm_blocks_neither_the_agent_nor_its_shutdown(
-    machine: Machine, new_tpm: NewTpm
-) -> None:
+def test_unresponsive_tpm_blocks_neither_the_agent_nor_its_shutdown(machine: Machine, new_tpm: NewTpm) -> None:
     machine.join_listed(tpm := new_tpm())
     machine.backdate(0.95 * DAY, DAY)  # So the renewal waits for it, too.
     with silent(tpm) as listener:
         machine.start()
         with listener.accept()[0]:
-            wait_until(
-                lambda: "disconnected for" in link_status(machine.disk).message, "its answer"
-            )
+            wait_until(lambda: "disconnected for" in link_status(machine.disk).message, "its answer")
             machine.agent.process.terminate()
             assert machine.agent.process.wait(DEADLINE_S) == 0
     machine.agent.stop()
@@ -390,10 +366,7 @@ def test_the_tpm_signs_the_confirmation_of_a_wipe(
 
 @pytest.mark.parametrize(
     ("stored_count", "origin"),
-    [
-        (3, "certified by the manufacturer on-die-3"),
-        (2, "the issuer 'CN=ROM' is not among the trusted CA"),
-    ],
+    [(3, "certified by the manufacturer on-die-3"), (2, "the issuer 'CN=ROM' is not among the trusted CA")],
 )
 def test_intermediates_are_read_from_the_tpm(
     ctl: Ctl, machine: Machine, new_tpm: NewTpm, tmp_path: Path, stored_count: int, origin: str
@@ -402,19 +375,12 @@ def test_intermediates_are_read_from_the_tpm(
     cas = [Certified("root")]
     for name in ("ROM", "Kernel", "PTT"):
         cas.insert(0, Certified(name, cas[0]))
-    tpm = new_tpm(
-        SimpleNamespace(certify=lambda key: Certified("tpm", cas[0], EK, public_key=key).der)
-    )
+    tpm = new_tpm(SimpleNamespace(certify=lambda key: Certified("tpm", cas[0], EK, public_key=key).der))
     chain = b"".join(ca.der for ca in cas[:stored_count])
     tpm.store(0x01C00100, chain[:500])
     tpm.store(0x01C00101, chain[500:])
     (tmp_path / "root.pem").write_text(cas[-1].pem)
-    ctl(
-        "create",
-        "tpm-manufacturer",
-        f"{ZONE}/on-die-{stored_count}",
-        f"--certificates={tmp_path}/root.pem",
-    )
+    ctl("create", "tpm-manufacturer", f"{ZONE}/on-die-{stored_count}", f"--certificates={tmp_path}/root.pem")
 
     machine.join_listed(tpm)
 

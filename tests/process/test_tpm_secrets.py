@@ -40,9 +40,7 @@ healthy_s = 0.01
 
 
 @pytest.mark.timeout(600)
-def test_a_copied_disk_reveals_no_secret(
-    tmp_path: Path, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]
-) -> None:
+def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]) -> None:
     disk, tmpfs, tpm = tmp_path / "disk", tmpfs_path / "run", new_tpm()
     app, state, settings = disk / "app", disk / f"agent-{NODE}", disk / "node.toml"
     app.mkdir(parents=True)
@@ -70,11 +68,7 @@ def test_a_copied_disk_reveals_no_secret(
     def updates() -> list[str]:
         """The record omits fields that have their default value."""
         record = json.loads((state / "components/app/record.json").read_text())
-        return [
-            each.get("state", "")
-            for each in (record.get("update"), *record.get("history", ()))
-            if each
-        ]
+        return [each.get("state", "") for each in (record.get("update"), *record.get("history", ())) if each]
 
     def switch_off() -> None:
         agent.stop()
@@ -116,9 +110,7 @@ def test_a_copied_disk_reveals_no_secret(
             TpmSecrets(copy, str(tmpfs), stolen.secrets).prepare(is_needed=True)
 
         tpm.power_cut()
-        agent = lab.start_agent(
-            ZONE, NODE, "--config", str(settings), server="127.0.0.1:1", tls=state / "tls"
-        )
+        agent = lab.start_agent(ZONE, NODE, "--config", str(settings), server="127.0.0.1:1", tls=state / "tls")
         arrives(document, "earlier")
         arrives(rendered, "shared")
         wait_until(lambda: (app / "starts").read_text() == "\n\n", "the program is restarted")

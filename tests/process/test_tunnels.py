@@ -30,18 +30,7 @@ from tests.process.ctl import Ctl, Printed
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.processes import free_port
-from tools.lab.tunnels import (
-    REGION,
-    RELAY,
-    ROOT,
-    TREE,
-    ZONE,
-    allow,
-    client_of,
-    command_of,
-    start_node,
-    wait_for_node,
-)
+from tools.lab.tunnels import REGION, RELAY, ROOT, TREE, ZONE, allow, client_of, command_of, start_node, wait_for_node
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 MIB = 1024 * 1024
@@ -74,9 +63,7 @@ class Site:
     @contextmanager
     def running(self, line: str, user: str = "alice") -> Iterator[Any]:
         command = [*command_of(self.federation, user), *line.split()]
-        program = forked_programs.start_process(
-            self.federation.directory, os.urandom(4).hex(), command
-        )
+        program = forked_programs.start_process(self.federation.directory, os.urandom(4).hex(), command)
         try:
             yield program
         finally:
@@ -108,15 +95,9 @@ class Site:
                 done.set()
 
     def ends(self, at: str, user: str) -> list[audit_pb2.AuditRecord]:
-        request = audit_pb2.ListAuditEntriesRequest(
-            domain=ZONE, principal=f"user:{user}", reason="TUNNEL_CLOSED"
-        )
+        request = audit_pb2.ListAuditEntriesRequest(domain=ZONE, principal=f"user:{user}", reason="TUNNEL_CLOSED")
         with client_of(self.federation, at) as client:
-            return [
-                each.record
-                for each in client.call(request).entries
-                if each.controller.startswith(at)
-            ]
+            return [each.record for each in client.call(request).entries if each.controller.startswith(at)]
 
 
 def wait_for_text(program: Any, text: str) -> None:
@@ -167,9 +148,7 @@ def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path)
         -oListenAddress=127.0.0.1:{site.settings["tunnels.ports.ssh"]}
         -oPidFile=none -oAuthenticationMethods=publickey"""
     sshd = site.federation.start_program("sshd", server.split())
-    proxy = shlex.join(
-        [*command_of(site.federation, "alice"), "port-forward", "%h", "ssh", "--stdio"]
-    )
+    proxy = shlex.join([*command_of(site.federation, "alice"), "port-forward", "%h", "ssh", "--stdio"])
     client = f"ssh -F /dev/null -i {key} -oBatchMode=yes -oUserKnownHostsFile={known} -l {getpass.getuser()}"
     content = os.urandom(3 * MIB)
     try:
@@ -189,14 +168,7 @@ def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path)
 
 def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) -> None:
     content = b"not for the log " * (MIB // 3)
-    command = [
-        *command_of(site.federation, "alice"),
-        "port-forward",
-        "n1",
-        "echo",
-        "--stdio",
-        "--reason=ticket 7",
-    ]
+    command = [*command_of(site.federation, "alice"), "port-forward", "n1", "echo", "--stdio", "--reason=ticket 7"]
     done = subprocess.run(command, input=content, capture_output=True, timeout=60, check=False)
     assert (done.returncode, done.stdout == content + b"bye", done.stderr) == (0, True, b"")
 
@@ -208,14 +180,8 @@ def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) ->
         assert (end.verb, end.resource, end.details["port"]) == ("port-forward", "nodes/n1", "echo")
         assert end.message.endswith(f"sent to the node, {len(content) + 3} received: complete")
         assert float(end.details["duration_s"]) > 0
-        assert (
-            int(end.details["to_node_bytes"])
-            == int(end.details["from_node_bytes"]) - 3
-            == len(content)
-        )
-    assert subprocess.run(
-        ["grep", "-rqs", "not for the log", site.federation.directory], check=False
-    ).returncode
+        assert int(end.details["to_node_bytes"]) == int(end.details["from_node_bytes"]) - 3 == len(content)
+    assert subprocess.run(["grep", "-rqs", "not for the log", site.federation.directory], check=False).returncode
 
 
 @pytest.mark.parametrize("at", [ROOT, REGION, ZONE])
@@ -250,10 +216,7 @@ def test_tunnel_roles_are_independent_of_all_other_roles(site: Site) -> None:
 def test_idle_tunnels_close_when_the_role_or_certificate_is_lost(site: Site) -> None:
     allow(site.federation, "bob")
     site.log.write_text("first\n")
-    with (
-        site.running("logs n1 app -f", "bob") as follower,
-        site.echo("n1", "bob") as (connection, forwarder),
-    ):
+    with site.running("logs n1 app -f", "bob") as follower, site.echo("n1", "bob") as (connection, forwarder):
         wait_for_text(follower, "first")
         site.admin(f"delete role-binding {ZONE}/bob-ports")
         assert_is_reset(connection)
@@ -263,13 +226,8 @@ def test_idle_tunnels_close_when_the_role_or_certificate_is_lost(site: Site) -> 
         wait_for_text(follower, "second")
         site.admin(f"pki revoke user:bob --domain {ROOT} --reason left", ROOT)
         assert follower.process.wait(DEADLINE_S) == ExitCode.DENIED
-    wait_until(
-        lambda: len(site.ends(ZONE, "bob")) == len(site.ends(ROOT, "bob")) == 3, "the entries"
-    )
-    wait_until(
-        lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode,
-        "the reader's end",
-    )
+    wait_until(lambda: len(site.ends(ZONE, "bob")) == len(site.ends(ROOT, "bob")) == 3, "the entries")
+    wait_until(lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode, "the reader's end")
 
 
 def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: Site) -> None:
@@ -277,17 +235,10 @@ def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: Site) -> None:
     with ExitStack() as tunnels:
         for _ in range(MAX_TUNNELS_PER_CALLER_AND_NODE):
             next(tunnels.enter_context(site.following("n1", "dave")))
-        assert (
-            "close a tunnel and retry"
-            in site.ctl("logs n1 app", ExitCode.UNAVAILABLE, "dave", at=REGION).err
-        )
+        assert "close a tunnel and retry" in site.ctl("logs n1 app", ExitCode.UNAVAILABLE, "dave", at=REGION).err
         site.ctl("logs n1 app")
     wait_until(
-        lambda: (
-            len(site.ends(ZONE, "dave"))
-            == len(site.ends(ROOT, "dave"))
-            == MAX_TUNNELS_PER_CALLER_AND_NODE
-        ),
+        lambda: len(site.ends(ZONE, "dave")) == len(site.ends(ROOT, "dave")) == MAX_TUNNELS_PER_CALLER_AND_NODE,
         "the ends",
     )
     assert all(each.message.endswith("the caller disconnected") for each in site.ends(ROOT, "dave"))
@@ -357,10 +308,7 @@ def test_stalled_tunnel_closes_when_its_certificate_becomes_invalid(site: Site) 
         next(each for each in replies if each.frame.data)
         site.admin(f"pki revoke user:carol --domain {ROOT} --reason left", ROOT)
         wait_until(lambda: site.ends(ROOT, "carol") and site.ends(ZONE, "carol"), "the ends")
-        wait_until(
-            lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode,
-            "the reader's end",
-        )
+        wait_until(lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode, "the reader's end")
 
 
 @pytest.mark.usefixtures("same_day")

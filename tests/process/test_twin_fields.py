@@ -224,9 +224,7 @@ def enroll(life: Life) -> None:
     updater.chmod(0o755)
     host = updater.parent
     settings = "report_interval_s = 1\nmax_report_age_s = 1\n"
-    settings += (
-        f"[applications]\nupdaters = ['files']\ndirectory = '{host}/added'\nhealthy_s = 0.1\n"
-    )
+    settings += f"[applications]\nupdaters = ['files']\ndirectory = '{host}/added'\nhealthy_s = 0.1\n"
     for name in KINDS:
         life.file(f"{name}/releases/1/v", "1")
         (host / name / "current").symlink_to("releases/1")
@@ -252,10 +250,7 @@ def drift(life: Life) -> None:
         life.publish(component, kind, 2)
     policy = {
         "version": "v1",
-        "components": {
-            name: {"target_version": "2", "configuration": {"level": 1}}
-            for name in ("app", "system")
-        },
+        "components": {name: {"target_version": "2", "configuration": {"level": 1}} for name in ("app", "system")},
         "constraints": {"requires_online": True, "min_battery_pct": 10},
     }
     life.ctl(f"set domain {ZONE} --observe-only")
@@ -267,9 +262,7 @@ def drift(life: Life) -> None:
 def update(life: Life) -> None:
     life.ctl(f"set domain {ZONE} --no-observe-only")
     life.ctl(f"command apply-desired {NODE} --wait")
-    life.shows(
-        "ActualState.policy_version KnownGoodComponent.config_hash KnownGoodState.is_last_report"
-    )
+    life.shows("ActualState.policy_version KnownGoodComponent.config_hash KnownGoodState.is_last_report")
     twin = life.shows("OsImage.sbom_ref ContainerImage.sbom_hash SbomLineageEntry.provenance")
     assert ("app", "2") in {(each.component, each.version) for each in twin.trust.sbom_lineage}
     wait_until(lambda: " AFFECTED " in life.ctl("get affected-nodes logger <2.17", TOP), "the SBOM")
@@ -342,9 +335,7 @@ def be_cut_off(life: Life) -> None:
     life.file("etc/os-release", "ID=other")
     life.file("sys/class/dmi/id/product_serial", "SN-4712")
     life.start_agent("--connect-interval", "600", "--report-interval", "600")
-    life.shows(
-        "LinkState.return_time AttestationSummary.failed_registers HardwareCheck.differences"
-    )
+    life.shows("LinkState.return_time AttestationSummary.failed_registers HardwareCheck.differences")
     life.shows("Connectivity.return_eta")  # Only after the visit.
 
 
@@ -368,6 +359,4 @@ def test_every_twin_field_is_populated_or_explicitly_exempt(life: Life) -> None:
     transient = expand_fields(TRANSIENT_FIELDS, declared)
     unexplained = declared - life.filled - empty - transient
     stale = (empty & life.filled) | (empty | transient) - declared
-    assert not unexplained | stale, (
-        f"without a reason: {sorted(unexplained)}; stale: {sorted(stale)}"
-    )
+    assert not unexplained | stale, f"without a reason: {sorted(unexplained)}; stale: {sorted(stale)}"

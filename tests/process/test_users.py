@@ -29,9 +29,7 @@ ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [
     DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
     # Writes at the zone are the root's to make: they are passed on.
-    DomainPlan(
-        ZONE, ROOT, log="sqlite", master_of_record="global-control", can_modify_policies=False
-    ),
+    DomainPlan(ZONE, ROOT, log="sqlite", master_of_record="global-control", can_modify_policies=False),
 ]
 WHOAMI = access_pb2.WhoAmIRequest()
 Metadata = tuple[tuple[str, str], ...]
@@ -106,9 +104,7 @@ def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
 
 def test_token_identifies_the_user_and_its_groups_grant_roles(peopled: Peopled) -> None:
     peopled.bind("group:noc@corp", options_pb2.ROLE_OPERATOR, ROOT)
-    me = peopled.root.stub.WhoAmI(
-        WHOAMI, timeout=DEADLINE_S, metadata=as_person(peopled.provider.token())
-    )
+    me = peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(peopled.provider.token()))
     assert (me.principal, me.issued_by, me.token_issuer) == ("oidc:alice@corp", ROOT, ISSUER)
     assert list(me.groups) == ["group:noc@corp"]
     assert [(g.role, g.domain) for g in me.grants] == [(options_pb2.ROLE_OPERATOR, ROOT)]
@@ -151,8 +147,7 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled)
         return {
             entry.record.reason
             for entry in page.entries
-            if entry.record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
-            and entry.record.principal == "user:anonymous"
+            if entry.record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED and entry.record.principal == "user:anonymous"
         }
 
     wait_until(lambda: audited() >= {*bad, "TOKEN_MISSING"}, f"all in the audit log: {audited()}")
@@ -160,9 +155,7 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled)
 
 def test_oversized_token_is_rejected(peopled: Peopled) -> None:
     token = peopled.provider.token(filling="x" * 64 * 1024)
-    refusal = refused(
-        lambda: peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
-    )
+    refusal = refused(lambda: peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)))
     assert refusal.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
     good = as_person(peopled.provider.token())
     assert peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=good)
@@ -171,15 +164,9 @@ def test_oversized_token_is_rejected(peopled: Peopled) -> None:
 def test_denial_identifies_the_user_without_a_role(peopled: Peopled) -> None:
     token = peopled.provider.token("mallory", groups=[])
     request = policy_pb2.ListPoliciesRequest(domain=ROOT)
-    refusal = refused(
-        lambda: peopled.root.stub.ListPolicies(
-            request, timeout=DEADLINE_S, metadata=as_person(token)
-        )
-    )
+    refusal = refused(lambda: peopled.root.stub.ListPolicies(request, timeout=DEADLINE_S, metadata=as_person(token)))
     assert reason_of(refusal) == "ACCESS_DENIED"
-    assert "souverixctl create role-binding global --role viewer --member oidc:mallory@corp" in str(
-        refusal.details()
-    )
+    assert "souverixctl create role-binding global --role viewer --member oidc:mallory@corp" in str(refusal.details())
 
 
 def test_each_listener_accepts_only_its_own_credential_type(peopled: Peopled) -> None:
@@ -199,9 +186,7 @@ def test_each_listener_accepts_only_its_own_credential_type(peopled: Peopled) ->
     assert refusal.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_forwarded_write_preserves_user_and_groups_within_the_zone(
-    peopled: Peopled,
-) -> None:
+def test_forwarded_write_preserves_user_and_groups_within_the_zone(peopled: Peopled) -> None:
     """Also where the provider writes signs into names, and one group as a text."""
     peopled.bind("group:urn:corp:deploy@corp", options_pb2.ROLE_FLEET_ADMIN, ROOT)
     token = as_person(peopled.provider.token("auth0|dora#1", groups="urn:corp:deploy"))
@@ -230,18 +215,13 @@ def test_watch_is_closed_when_its_token_expires(peopled: Peopled) -> None:
     assert reason_of(refusal) == "TOKEN_EXPIRED"
 
 
-def test_souverixctl_rereads_the_token_file_for_each_request(
-    peopled: Peopled, tmp_path: Path
-) -> None:
+def test_souverixctl_rereads_the_token_file_for_each_request(peopled: Peopled, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.touch(0o600)
     file.write_text(peopled.provider.token("carol") + "\n")
     server = peopled.addresses[ROOT]
     ctl = Ctl(server, SOUVERIX_TOKEN_FILE=str(file), SOUVERIX_CA=str(peopled.roots))
-    assert (
-        f"oidc:carol@corp, token issued by {ISSUER}, accepted in domain {ROOT}"
-        in ctl("auth", "whoami").out
-    )
+    assert f"oidc:carol@corp, token issued by {ISSUER}, accepted in domain {ROOT}" in ctl("auth", "whoami").out
     file.write_text(peopled.provider.token("carol", at=datetime.now(UTC) - timedelta(hours=1)))
     assert "TOKEN_EXPIRED" in ctl("auth", "whoami", code=5).err
     file.chmod(0o644)

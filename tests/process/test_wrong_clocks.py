@@ -20,10 +20,7 @@ from tools.lab.processes import RunningProcess
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE, NODE = "global", "edge-zone-a1", "n1"
-TREE = [
-    DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    DomainPlan(ZONE, ROOT, log="sqlite"),
-]
+TREE = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
 DAY_S = 86_400
 
 
@@ -40,9 +37,7 @@ class DatedFederation(LocalFederation):
     def _ahead(self, domain: str) -> Path:
         return self.directory / f"{domain}.ahead"
 
-    def _start(
-        self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
-    ) -> RunningProcess:
+    def _start(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> RunningProcess:
         domain = name.partition("/")[0]
         if any(plan.domain == domain for plan in self.plans):
             if not self._ahead(domain).exists():
@@ -65,9 +60,7 @@ class Dated:
     def is_live(self) -> bool:
         request = node_pb2.ListNodesRequest(domain=ZONE)
         nodes = self.zone.stub.ListNodes(request, timeout=DEADLINE_S).nodes
-        return [n.connectivity.link.mode for n in nodes] == [
-            connectivity_pb2.CONNECTIVITY_MODE_LIVE
-        ]
+        return [n.connectivity.link.mode for n in nodes] == [connectivity_pb2.CONNECTIVITY_MODE_LIVE]
 
 
 @pytest.fixture(scope="module")
@@ -85,16 +78,13 @@ def dated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dated]:
         yield running
 
 
-def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(
-    dated: Dated,
-) -> None:
+def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(dated: Dated) -> None:
     """It would be over long ago, by that clock."""
     dated.federation.set_ahead(ZONE, 3_600)
     try:
         command = dated.top.stub.IssueCommand(
             command_pb2.IssueCommandRequest(
-                targets=command_pb2.Targets(nodes=[NODE]),
-                action=command_pb2.Action(ping=command_pb2.Ping()),
+                targets=command_pb2.Targets(nodes=[NODE]), action=command_pb2.Action(ping=command_pb2.Ping())
             ),
             timeout=DEADLINE_S,
         ).command
@@ -128,9 +118,7 @@ def test_writes_use_the_current_time_after_a_fast_clock_is_corrected(dated: Date
     wait_until(corrected, "the time of what was written ahead")
 
 
-def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(
-    dated: Dated,
-) -> None:
+def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(dated: Dated) -> None:
     federation = dated.federation
     files = KeyStore(federation.data_dir(ZONE)).tls_files
     issued = files.read()

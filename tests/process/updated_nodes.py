@@ -132,13 +132,7 @@ class Site:
     nodes: list[Node] = field(default_factory=list)
     policies: set[str] = field(default_factory=set)
 
-    def add_node(
-        self,
-        *components: str,
-        check: str = CHECK,
-        settings: str = "",
-        updater: str = "files",
-    ) -> Node:
+    def add_node(self, *components: str, check: str = CHECK, settings: str = "", updater: str = "files") -> Node:
         """Starts a machine that came with version 1.0 of its components, by default `app`."""
         node = Node(self.federation, f"{self.domain}-{len(self.nodes) + 1}")
         text, components = settings, components or ("app",)
@@ -161,9 +155,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
 """
         (node.directory / "node.toml").write_text(text)
         (node.directory / "starts").touch()
-        self.ctl(
-            "create", "node", node.id, "--domain", self.domain, "--component-type", components[0]
-        )
+        self.ctl("create", "node", node.id, "--domain", self.domain, "--component-type", components[0])
         self.nodes.append(node)
         node.start()
         return node
@@ -173,8 +165,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
         query = ("get", "nodes", "--domain", self.domain, "--filter", node_filter, "-o", "json")
         ids = {node.id for node in nodes}
         wait_until(
-            lambda: {each["id"] for each in self.ctl(*query).json.get("nodes", [])} == ids,
-            f"{ids} with {node_filter}",
+            lambda: {each["id"] for each in self.ctl(*query).json.get("nodes", [])} == ids, f"{ids} with {node_filter}"
         )
 
     def await_reports(self) -> None:

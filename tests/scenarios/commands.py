@@ -20,12 +20,7 @@ from federation.rules.authority import AutonomyPermission, WriteRoute
 from federation.rules.streams import get_own_stream
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
-from federation.sync.bundles import (
-    BundleChecker,
-    BundleSelection,
-    clamp_peer_positions,
-    stream_positions,
-)
+from federation.sync.bundles import BundleChecker, BundleSelection, clamp_peer_positions, stream_positions
 from federation.sync.fork_search import get_chain_hash
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -78,9 +73,7 @@ class Commands:
 
     # Controllers, links and clocks.
 
-    def fleet(
-        self, *path: str, master: str = "", autonomy: str = "yes", contact: str = "yes"
-    ) -> None:
+    def fleet(self, *path: str, master: str = "", autonomy: str = "yes", contact: str = "yes") -> None:
         """`fleet global > region-a > zone-a1`: declares the domains that do not exist yet, each with a controller of
         its name, and connects them. With `contact=no`, they are not connected yet. `master=region-a` names another
         master-of-record. `autonomy=no`: the new controllers may not write in its place.
@@ -92,9 +85,7 @@ class Commands:
             written = root.name, f"domains/{root.name}", GENESIS, genesis
             root.submit(lambda proposal: proposal.write(*written, principal=USER))
         may = autonomy == "yes"
-        flags = authority_pb2.Autonomy(
-            can_operate_isolated=may, can_modify_policies=may, can_deploy_versions=may
-        )
+        flags = authority_pb2.Autonomy(can_operate_isolated=may, can_modify_policies=may, can_deploy_versions=may)
         for parent, name in pairwise(names):
             if name not in self._controllers:
                 above = self._controllers[parent]
@@ -251,10 +242,7 @@ class Commands:
             if key[:2] == self._named(at, subject):
                 stream = get_own_stream(key.domain, siblings[0].origin, key.aspect)
                 above = controller.durable_above.items()
-                levels = [
-                    at,
-                    *(a for a, held in above if held.get(stream, 0) >= siblings[0].sequence),
-                ]
+                levels = [at, *(a for a, held in above if held.get(stream, 0) >= siblings[0].sequence)]
                 told = words.values(controller.state, key, siblings)
                 controller.tell(f"{told}; durable at {', '.join(levels)}")
 
@@ -366,9 +354,7 @@ class Commands:
             runs += selection.runs()
         number, count = map(int, volume.split("/"))
         runs = runs[len(runs) * (number - 1) // count : len(runs) * number // count]
-        self._output.tell(
-            f"{at} => {to}", f"volume {volume}: {words.events_in(runs) or 'no events'}"
-        )
+        self._output.tell(f"{at} => {to}", f"volume {volume}: {words.events_in(runs) or 'no events'}")
         follower = BundleChecker(back)
         for run in runs:
             follower.classify(run)
@@ -377,9 +363,7 @@ class Commands:
             importer.tell(f"takes nothing, because events are missing: {missing}")
             return
         importer.submit(lambda proposal: [proposal.receive(at, run) for run in runs])
-        self._held[to, at] = clamp_peer_positions(
-            stream_positions(exporter.state, scope.is_accepted), importer.state
-        )
+        self._held[to, at] = clamp_peer_positions(stream_positions(exporter.state, scope.is_accepted), importer.state)
 
     def _scope(self, at: str, peer: str) -> LinkScope:
         """Returns which streams a controller exchanges with a neighbour."""

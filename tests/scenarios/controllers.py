@@ -24,12 +24,7 @@ from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
 from tests.federation_fixture import MemoryController, read_on
 from tests.scenarios import words
-from tests.simulation.duties import (
-    write_caps,
-    write_conflicts,
-    write_drops,
-    write_transfers,
-)
+from tests.simulation.duties import write_caps, write_conflicts, write_drops, write_transfers
 from tests.unit.federation.session_wire import Side, exchange
 
 T = TypeVar("T")
@@ -60,9 +55,7 @@ class Output:
             lambda match: self._numbers.setdefault(match[0], str(len(self._numbers) + 2)),
             what,
         )
-        self.lines += textwrap.wrap(
-            f"{who:<20} {what}", WIDTH, subsequent_indent=" " * 23, break_on_hyphens=False
-        )
+        self.lines += textwrap.wrap(f"{who:<20} {what}", WIDTH, subsequent_indent=" " * 23, break_on_hyphens=False)
 
     def tell_facts(self, facts: Collection[str]) -> None:
         """Adds what changed at a controller, without repeating the same change at another one."""
@@ -97,9 +90,7 @@ class Controller(MemoryController):
         if len(self.commits) == end:
             return value
         me = self.identity.origin
-        own = [
-            r for r in self.commits[end].runs if (r.stream.controller, r.stream.incarnation) == me
-        ]
+        own = [r for r in self.commits[end].runs if (r.stream.controller, r.stream.incarnation) == me]
         if own:
             self.tell(f"writes {words.events_in(own)}")
         if self.state is not before:
@@ -184,9 +175,7 @@ class End(Side):
             self.owner.go_on_after(found.lost_incarnation)
         elif found is not None and found.local_truncations:
             self.owner.tell(f"finds that {peer} has other events under the same numbers")
-            self.owner.submit(
-                lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset)
-            )
+            self.owner.submit(lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset))
         elif found is not None:
             self.owner.tell(f"has {peer} drop its version of a stream")
             said = sync_pb2.Truncate()
@@ -211,10 +200,7 @@ def connect(links: Sequence[Link]) -> None:
 
 def _hold_sessions(links: Sequence[Link]) -> bool:
     """Holds one session on each link. Returns False if one of them ended early."""
-    sessions = [
-        (End(child, parent, PeerRole.PARENT), End(parent, child, PeerRole.CHILD))
-        for child, parent in links
-    ]
+    sessions = [(End(child, parent, PeerRole.PARENT), End(parent, child, PeerRole.CHILD)) for child, parent in links]
     ends = [end for session in sessions for end in session]
     while any(end.outgoing for end in ends):
         for below, above in reversed(sessions):

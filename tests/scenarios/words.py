@@ -8,13 +8,7 @@ from typing import Any
 from controller.features.peers.unapplied_batches import find_unapplied_batches
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Origin, StreamId
-from federation.events.merge import (
-    WIN_EXPLANATIONS,
-    Siblings,
-    conflicting_writes,
-    find_win_reason,
-    pick_winner,
-)
+from federation.events.merge import WIN_EXPLANATIONS, Siblings, conflicting_writes, find_win_reason, pick_winner
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
@@ -50,10 +44,7 @@ def events(stream: StreamId, first: int, last: int) -> str:
 
 def events_in(runs: Iterable[event_pb2.Run]) -> str:
     """Describes the events of runs."""
-    return ", ".join(
-        events(stream_from_message(run.stream), run.first_sequence, run.seal.sequence)
-        for run in runs
-    )
+    return ", ".join(events(stream_from_message(run.stream), run.first_sequence, run.seal.sequence) for run in runs)
 
 
 def writer(origin: Origin) -> str:

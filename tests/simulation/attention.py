@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from controller.features.attention.checks.controllers import (
-    check_log_rollback,
-    check_recovery_mode,
-    check_revocation,
-)
+from controller.features.attention.checks.controllers import check_log_rollback, check_recovery_mode, check_revocation
 from controller.features.attention.conditions import Condition
 from controller.features.attention.probes.grants import (
     INACTIVE_KEY_REASONS,
@@ -17,30 +13,14 @@ from controller.features.attention.probes.grants import (
     check_unknown_to_parent,
 )
 from controller.features.attention.probes.local_domain import check_retirement
-from controller.features.attention.probes.moves import (
-    check_abandoned_sources,
-    check_open_writers,
-    check_progress,
-)
-from controller.features.attention.probes.streams import (
-    check_streams,
-)
+from controller.features.attention.probes.moves import check_abandoned_sources, check_open_writers, check_progress
+from controller.features.attention.probes.streams import check_streams
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import OVERRIDABLE_REASONS, find_unapplied_batches
 from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
-from controller.fleet.attention.signals import (
-    FormerDomain,
-    RejectedGrant,
-    RetirementNotice,
-    Signals,
-    UnknownToParent,
-)
-from controller.sync.pending_grants import (
-    check_grant_received,
-    describe_missing_grant,
-    describe_rejected_grant,
-)
+from controller.fleet.attention.signals import FormerDomain, RejectedGrant, RetirementNotice, Signals, UnknownToParent
+from controller.sync.pending_grants import check_grant_received, describe_missing_grant, describe_rejected_grant
 from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import stream_from_message
 from federation.sync.grants import GrantRejected, read_grant, verify_grant
@@ -48,11 +28,7 @@ from federation.writes.domains import retire_domain
 from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
 from federation.writes.proposal import Proposal
 from federation.writes.signing_blocked import is_in_lost_generation
-from federation.writes.stream_revocation import (
-    build_key_grant,
-    build_planned_grant,
-    decide_revocation,
-)
+from federation.writes.stream_revocation import build_key_grant, build_planned_grant, decide_revocation
 from federation.writes.transfers import authority_key, find_command_to_unblock_grants, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2
@@ -105,22 +81,16 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         parent = fleet.controller_of_domain[each.parent_domain]
         # An air-gapped controller may not know of its revocation, and a restored parent may have forgotten it.
         needs_replacement = any(
-            "--replace" in step
-            for at in (parent, each)
-            for step in _list_next_steps(check_revocation, at, each.domain)
+            "--replace" in step for at in (parent, each) for step in _list_next_steps(check_revocation, at, each.domain)
         )
         if each.predecessor and each.domain not in leader_of(parent).state.authority.records:
             continue  # The parent rejects a replacement token for an unknown domain.
-        if not needs_replacement and find_command_to_unblock_grants(
-            leader_of(each).state, each.domain
-        ):
+        if not needs_replacement and find_command_to_unblock_grants(leader_of(each).state, each.domain):
             continue  # The item for an inactive key asks for the same transfer as the stream's item.
         if is_in_lost_generation(leader_of(each).state, leader_of(each).identity.origin):
             command = partial(_rebuild, child=each)
             yield from _ask_parent(parent, each.domain, f"rebuilds {each.name}", command)
-        elif (
-            needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS
-        ):
+        elif needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS:
             command = partial(grant_key, child=each)
             yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
     for each in members[1:]:
@@ -128,13 +98,10 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         if each.domain not in leader_of(parent).state.authority.records:
             continue  # The new key travels in a bundle, which a parent cannot export to a forgotten child.
         if not _list_items(check_revocation, parent, parent.domain) and any(
-            "change-key" in item.message
-            for item in _list_items(check_revocation, each, parent.domain)
+            "change-key" in item.message for item in _list_items(check_revocation, each, parent.domain)
         ):
             command = partial(grant_key, child=parent)
-            yield from _ask_parent(
-                parent, parent.domain, f"changes the key of {parent.name}", command
-            )
+            yield from _ask_parent(parent, parent.domain, f"changes the key of {parent.name}", command)
     for each in members:
         state = leader_of(each).state
         for item in check_streams(state, each.domain, AttentionLimits(), LATER_MS):
@@ -181,10 +148,7 @@ def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:
                 yield f"stops {successor.name}", fleet.root, partial(_stop, controller=successor)
             if source.has_left:
                 yield from _ask_parent(
-                    fleet.root,
-                    source.domain,
-                    f"rebuilds {source.name}",
-                    partial(_rebuild, child=source),
+                    fleet.root, source.domain, f"rebuilds {source.name}", partial(_rebuild, child=source)
                 )
 
 
@@ -218,17 +182,12 @@ def require_rejoin_item(zone: Controller) -> None:
     except GrantRejected as error:
         reason = str(error)
     else:
-        raise InvariantViolated(
-            "I15", f"{zone.name} has a valid grant, so no attention item says {advice!r}"
-        )
+        raise InvariantViolated("I15", f"{zone.name} has a valid grant, so no attention item says {advice!r}")
     signals = Signals()
     if zone.courier is not None:
         # This is the signal of a bundle import.
         signals.provide(RejectedGrant, lambda: [RejectedGrant(zone.domain, reason)])
-    if not any(
-        advice in item.message
-        for item in check_rejected_grants(state, parent.domain, signals, LATER_MS)
-    ):
+    if not any(advice in item.message for item in check_rejected_grants(state, parent.domain, signals, LATER_MS)):
         _require_site_item(zone, advice, describe_rejected_grant(parent.name, reason))
 
 
@@ -241,9 +200,7 @@ def _require_site_item(site: Controller, advice: str, rejection: str = "rejected
         signals.provide(FormerDomain, lambda: [former])
     # These are the signals of `controller.sync.dialer`.
     if site.courier is not None:
-        signals.provide(
-            UnknownToParent, partial(check_grant_received, state, site.domain, parent.name)
-        )
+        signals.provide(UnknownToParent, partial(check_grant_received, state, site.domain, parent.name))
     elif leader_of(parent).state.authority.get_record(site.domain) is None:
         signals.provide(UnknownToParent, lambda: [UnknownToParent(rejection)])
     else:
@@ -262,18 +219,11 @@ def _stop(proposal: Proposal, controller: Controller) -> None:
 
 def _rebuild(proposal: Proposal, child: Controller) -> None:
     """Replaces a controller with one that has a new key and an empty log, as `join` with a replacement token does."""
-    revocation = decide_revocation(
-        proposal.state, child.name, child.domain, REPAIR, is_recovering=False
-    )
-    proposal.write(
-        child.domain, f"controllers/{child.name}", STREAM_SEALED, revocation, principal=PRINCIPAL
-    )
+    revocation = decide_revocation(proposal.state, child.name, child.domain, REPAIR, is_recovering=False)
+    proposal.write(child.domain, f"controllers/{child.name}", STREAM_SEALED, revocation, principal=PRINCIPAL)
     grant = grant_key(proposal, child, is_replacement=True)
     empty = Backup(
-        SimulatedLog(child.name).copy(),
-        grant.first_incarnation,
-        MemoryLedger().data,
-        len(child.signers) - 1,
+        SimulatedLog(child.name).copy(), grant.first_incarnation, MemoryLedger().data, len(child.signers) - 1
     )
     child.fleet.backups.replace_disk(child, empty)
     child.has_left = child.is_dismissed = False
@@ -294,11 +244,7 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
     for batch in find_unapplied_batches(leader_of(at).state):
         stream = batch.stream
         progress = leader_of(at).state.streams.get(stream_from_message(stream))
-        if (
-            stream.domain != domain
-            or progress is None
-            or progress.waiting_reason not in OVERRIDABLE_REASONS
-        ):
+        if stream.domain != domain or progress is None or progress.waiting_reason not in OVERRIDABLE_REASONS:
             continue
         if batch.chain_hash not in (run.seal.chain_hash.hex() for run in progress.waiting):
             continue
@@ -343,18 +289,11 @@ def confirm_membership(proposal: Proposal) -> None:
     recovery.confirm(partial(proposal.write, principal=PRINCIPAL), proposal, replace_key=True)
 
 
-def grant_key(
-    proposal: Proposal, child: Controller, *, is_replacement: bool = False
-) -> facts_pb2.KeyGrant:
+def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = False) -> facts_pb2.KeyGrant:
     """Grants a controller a new key. Set `is_replacement` if the same commit revokes the controller."""
     public_key = child.next_signer().public_key
     grant = build_key_grant(
-        proposal.state,
-        child.name,
-        child.domain,
-        public_key,
-        proposal.wall_ms,
-        is_replacement=is_replacement,
+        proposal.state, child.name, child.domain, public_key, proposal.wall_ms, is_replacement=is_replacement
     )
     if not is_replacement and child.find_granted_key(proposal.state):
         grant = build_planned_grant(proposal, child.name, child.domain, public_key)
@@ -370,7 +309,5 @@ def retire(proposal: Proposal, domain: str) -> None:
 
 def _repeat_transfer(proposal: Proposal, domain: str, master: str) -> None:
     state = proposal.state
-    record = plan_transfer(
-        state, state.controller, domain, master, force=True, reason="it was lost"
-    )
+    record = plan_transfer(state, state.controller, domain, master, force=True, reason="it was lost")
     proposal.write(*authority_key(domain), record, principal=PRINCIPAL)

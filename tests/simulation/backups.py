@@ -121,9 +121,7 @@ class Backups:
             self._world.after(50, self._write, controller)
 
     def _take(self, controller: Controller, restored_after_ms: int, is_announced: bool) -> None:
-        self._world.after(
-            restored_after_ms, self.restore, controller, self.take(controller), is_announced
-        )
+        self._world.after(restored_after_ms, self.restore, controller, self.take(controller), is_announced)
 
     def take(self, controller: Controller) -> Backup:
         """Takes a backup of a controller."""
@@ -131,9 +129,7 @@ class Backups:
         incarnation = newest.identity.incarnation if newest.alive else controller.incarnation
         if not is_valid_incarnation(incarnation):
             incarnation = controller.incarnation  # It is waiting for a key.
-        backup = Backup(
-            controller.log.copy(), incarnation, controller.ledger.data, controller.oldest_signer
-        )
+        backup = Backup(controller.log.copy(), incarnation, controller.ledger.data, controller.oldest_signer)
         self._world.trace(f"a backup of {controller.name} is taken at offset {backup.end}")
         return backup
 
@@ -159,9 +155,7 @@ class Backups:
             place = controller.name, stream_from_message(run.stream)
             self.held_before[place] = max(self.held_before[place], run.seal.sequence)
         controller.log.restore(backup.log)
-        history.destroyed |= {
-            (each, controller.name) for each in requests - controller.log.list_requests()
-        }
+        history.destroyed |= {(each, controller.name) for each in requests - controller.log.list_requests()}
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)
         controller.oldest_signer = backup.signer
         history.forgetful.add(controller.name)
@@ -182,6 +176,5 @@ class Backups:
             if self._given_up[version] > max(1, len(self._adopted_from[version])) + ancestors:
                 stream = stream_from_message(each.stream)
                 raise InvariantViolated(
-                    "I17",
-                    f"{controller.name} gives up the same version of {stream} again and again",
+                    "I17", f"{controller.name} gives up the same version of {stream} again and again"
                 )

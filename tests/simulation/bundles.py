@@ -16,13 +16,7 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.sync.bundle_forks import BundleForkDetector, plan_bundle_truncations
-from federation.sync.bundles import (
-    BundleChecker,
-    BundleSelection,
-    RunStatus,
-    clamp_peer_positions,
-    stream_positions,
-)
+from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus, clamp_peer_positions, stream_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
@@ -98,9 +92,7 @@ class Courier:
     @property
     def is_idle(self) -> bool:
         """Whether further bundles would change nothing."""
-        return not self._is_usable() or all(
-            each.inputs == self._get_inputs(each) for each in self._directions.values()
-        )
+        return not self._is_usable() or all(each.inputs == self._get_inputs(each) for each in self._directions.values())
 
     def travel(self, within_ms: int) -> None:
         """Carries a bundle in each direction that is not partitioned."""
@@ -116,10 +108,7 @@ class Courier:
         return self._child.domain in parent.state.authority.records
 
     def _get_inputs(self, way: _Direction) -> object:
-        logs = [
-            (each.leader and each.leader.state.next_offset, each.log.token)
-            for each in (way.sender, way.receiver)
-        ]
+        logs = [(each.leader and each.leader.state.next_offset, each.log.token) for each in (way.sender, way.receiver)]
         # The ledger's times are left out, because each import changes them, and the courier would never be idle.
         peer = way.sender.ledger.peer(way.receiver.name) or bundle_pb2.LedgerPeer()
         known = bundle_pb2.LedgerPeer(held=peer.held, rejected_versions=peer.rejected_versions)
@@ -130,13 +119,7 @@ class Courier:
         fleet, world, way = self._fleet, self._fleet.world, self._directions[direction]
         exporter, inputs = way.sender.leader, self._get_inputs(way)
         is_blocked = fleet.network.links[self._child.number].blocked[direction]
-        if (
-            exporter is None
-            or exporter.paused
-            or is_blocked
-            or inputs == way.inputs
-            or not self._is_usable()
-        ):
+        if exporter is None or exporter.paused or is_blocked or inputs == way.inputs or not self._is_usable():
             return
         positions = way.sender.ledger.acknowledged_positions(way.receiver.name, exporter.state)
         # Bundles travel routinely. The receiver's `bundle-incomplete` attention item asks for `--full`.
@@ -151,18 +134,14 @@ class Courier:
 
         self._deliver(way.receiver, bundle, record)
         if not fleet.healed and world.happens(REPEATED):
-            world.after(
-                world.between(1, LATE_MS), self._deliver, way.receiver, bundle, lambda _: None
-            )
+            world.after(world.between(1, LATE_MS), self._deliver, way.receiver, bundle, lambda _: None)
 
     def _deliver(self, receiver: Controller, bundle: Bundle, done: Callable[[str], None]) -> None:
         if receiver.leader is not None and not receiver.leader.paused and self._is_usable():
             import_bundle(receiver.leader, bundle, done)
 
 
-def export_bundle(
-    exporter: Replica, receiver: Controller, positions: Mapping[StreamId, int]
-) -> Bundle:
+def export_bundle(exporter: Replica, receiver: Controller, positions: Mapping[StreamId, int]) -> Bundle:
     """Exports the events after `positions`."""
     sender, state, scope = exporter.controller, exporter.state, _scope(exporter, receiver)
     manifest = bundle_pb2.Manifest(
@@ -199,9 +178,7 @@ def _require_success(error: str) -> None:
         raise InvariantViolated("I15", f"a bundle is rejected: {error}")
 
 
-def import_bundle(
-    importer: Replica, bundle: Bundle, done: Callable[[str], None] = _require_success
-) -> None:
+def import_bundle(importer: Replica, bundle: Bundle, done: Callable[[str], None] = _require_success) -> None:
     """Starts an import. `done` receives its error or an empty string, unless the importer loses its leadership."""
     steps = _import(importer, bundle)
 
@@ -275,9 +252,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
     return ""
 
 
-def _repair(
-    at: Replica, forks: BundleForkDetector, peer: str
-) -> Generator[list[Decide], list[Any], str]:
+def _repair(at: Replica, forks: BundleForkDetector, peer: str) -> Generator[list[Decide], list[Any], str]:
     search = forks.compare(at.controller.wall_ms())
     result = at.search(search)
     while isinstance(result, event_pb2.Run):

@@ -43,11 +43,7 @@ SCENARIOS: dict[str, Callable[..., Figures]] = {
 }
 
 #: The fault kinds that a scenario does not combine with the others, and leaves out of its table of pairs.
-SEPARATE_KINDS = {
-    "rollouts": {"retirement", "move"},
-    "disasters": {"move"},
-    "theft": EXCLUDED_KINDS,
-}
+SEPARATE_KINDS = {"rollouts": {"retirement", "move"}, "disasters": {"move"}, "theft": EXCLUDED_KINDS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,13 +92,8 @@ class Summary:
         """Returns a table of the number of passing fleets in which two fault kinds both took effect."""
         kinds = self.kinds
         rows = [["", *(kind[:5] for kind in kinds)]]
-        rows += [
-            [kind, *(str(self.figures.pairs[other, kind]) for other in kinds if other <= kind)]
-            for kind in kinds
-        ]
-        return "\n".join(
-            f"{name:<10}" + "".join(f"{cell:>6}" for cell in cells) for name, *cells in rows
-        )
+        rows += [[kind, *(str(self.figures.pairs[other, kind]) for other in kinds if other <= kind)] for kind in kinds]
+        return "\n".join(f"{name:<10}" + "".join(f"{cell:>6}" for cell in cells) for name, *cells in rows)
 
     def __str__(self) -> str:
         figures = self.figures
@@ -139,10 +130,7 @@ def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary
     parts = list(_parts(start, seeds, workers))
     # Not forked: a copy of a process that has used gRPC can wait for ever for a thread that it does not have.
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
-        for part in pool.map(
-            partial(run_range, scenario=scenario),
-            *zip(*parts, strict=True),
-        ):
+        for part in pool.map(partial(run_range, scenario=scenario), *zip(*parts, strict=True)):
             total.add(part)
             if part.failures:
                 print("failed seeds:", *(each.seed for each in part.failures), file=sys.stderr)

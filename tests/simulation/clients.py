@@ -82,14 +82,7 @@ class Clients:
         domain = world.chance.choice(self._domains)
         aspect, subject, permission = world.chance.choice(TARGETS)
         self._count += 1
-        request = Request(
-            f"r{self._count}",
-            domain,
-            subject,
-            ASPECTS[aspect],
-            permission,
-            self._body(ASPECTS[aspect]),
-        )
+        request = Request(f"r{self._count}", domain, subject, ASPECTS[aspect], permission, self._body(ASPECTS[aspect]))
         self._ask(request, self._near(domain))
 
     def change_strategy(self) -> None:
@@ -97,18 +90,9 @@ class Clients:
         chance = self._world.chance
         controller = chance.choice(self._fleet.contested)
         domain = controller.domain
-        spec = domain_pb2.DomainSpec(
-            parent=controller.parent_domain, conflict_strategy=chance.choice(STRATEGIES)
-        )
+        spec = domain_pb2.DomainSpec(parent=controller.parent_domain, conflict_strategy=chance.choice(STRATEGIES))
         self._count += 1
-        request = Request(
-            f"r{self._count}",
-            domain,
-            f"domains/{domain}",
-            DOMAIN_SPEC,
-            AutonomyPermission.OPERATE,
-            spec,
-        )
+        request = Request(f"r{self._count}", domain, f"domains/{domain}", DOMAIN_SPEC, AutonomyPermission.OPERATE, spec)
         self._ask(request, self._near(domain))
 
     def report(self, controller: Controller | None = None, node: str = "nodes/n0") -> None:
@@ -141,9 +125,7 @@ class Clients:
 
         def write(proposal: Proposal) -> bool:
             table = proposal.state.authority
-            decision = table.decide_write(
-                actor.name, actor.domain, child.parent_domain, link_up=False
-            )
+            decision = table.decide_write(actor.name, actor.domain, child.parent_domain, link_up=False)
             if decision.route is not WriteRoute.LOCAL:
                 return False
             proposal.write(
@@ -151,12 +133,7 @@ class Clients:
                 f"domains/{child.domain}",
                 AUTHORITY,
                 plan_transfer(
-                    proposal.state,
-                    actor.name,
-                    child.domain,
-                    target,
-                    force=force,
-                    reason="an operator asked",
+                    proposal.state, actor.name, child.domain, target, force=force, reason="an operator asked"
                 ),
                 principal="user:operator",
                 request_id=request_id,
@@ -200,12 +177,7 @@ class Clients:
                 history.acknowledged.append((request.request_id, place[0].origin.controller))
 
     def _execute(
-        self,
-        replica: Replica,
-        request: Request,
-        way: tuple[str, ...],
-        reply: Reply,
-        beyond_reach: tuple[str, ...] = (),
+        self, replica: Replica, request: Request, way: tuple[str, ...], reply: Reply, beyond_reach: tuple[str, ...] = ()
     ) -> None:
         """`way`: the processes that forwarded the request. `beyond_reach`: masters-of-record that could not be
         reached.
@@ -220,9 +192,7 @@ class Clients:
             else:
                 reply(decision.place)
 
-        replica.submit(
-            lambda proposal: self._decide(replica, request, proposal, way, beyond_reach), answer
-        )
+        replica.submit(lambda proposal: self._decide(replica, request, proposal, way, beyond_reach), answer)
 
     def _forward(
         self,
@@ -290,14 +260,10 @@ class Clients:
         unconfirmed = decision.route is WriteRoute.LOCAL_UNCONFIRMED
         context = WriteContext(proposal, PRINCIPAL, unconfirmed, request.request_id, b"")
         check_autonomy(context, [request.permission], request.domain)
-        if (
-            unconfirmed
-            and replica.passed_on.forwarded_to((PRINCIPAL, request.request_id)) is not None
-        ):
+        if unconfirmed and replica.passed_on.forwarded_to((PRINCIPAL, request.request_id)) is not None:
             if not self._fleet.history.doubtful[replica.process, request.request_id]:
                 raise InvariantViolated(
-                    "I9",
-                    f"{replica.name} refuses {request.request_id}, which surely nobody executed",
+                    "I9", f"{replica.name} refuses {request.request_id}, which surely nobody executed"
                 )
             raise AuthorityError("it may have been executed where it was passed on to")
         if request.request_id in replica.state.executed:
@@ -374,9 +340,7 @@ class Clients:
         controller = self._fleet.controller_of_domain[domain]
         if self._world.happens(0.1):
             return self._world.chance.choice(self._fleet.controllers)
-        return self._world.chance.choice(
-            [controller, self._world.chance.choice(self._above(controller))]
-        )
+        return self._world.chance.choice([controller, self._world.chance.choice(self._above(controller))])
 
     def _body(self, aspect: Aspect) -> Any:
         version = f"v{self._count}"
@@ -391,7 +355,4 @@ class Clients:
 
 def _knows_last_write_wins(replica: Replica, domain: str) -> bool:
     spec = replica.state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
-    return (
-        spec is not None
-        and spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
-    )
+    return spec is not None and spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS

@@ -21,10 +21,7 @@ class SeenDigests:
         self._sums: dict[Hashable, tuple[str, dict[int, int]]] = {}
 
     def check_commit(
-        self,
-        state: FederationState,
-        applied: AppliedCommit,
-        pruned_events: Collection[tuple[StreamId, int]],
+        self, state: FederationState, applied: AppliedCommit, pruned_events: Collection[tuple[StreamId, int]]
     ) -> None:
         """Raises `InvariantViolated` if another state had different sums at the same position.
 
@@ -36,15 +33,11 @@ class SeenDigests:
             if section.lane is Lane.AUDIT:
                 continue
             pruned = frozenset(
-                (stream, sequence)
-                for stream, sequence in pruned_events
-                if (stream.domain, stream.lane) == section
+                (stream, sequence) for stream, sequence in pruned_events if (stream.domain, stream.lane) == section
             )
             position = state.digests.compute_position(state, section)
             sums = state.digests.compute_sums(state, section)
-            other, other_sums = self._sums.setdefault(
-                (section, position, pruned), (state.controller, sums)
-            )
+            other, other_sums = self._sums.setdefault((section, position, pruned), (state.controller, sums))
             if sums != other_sums:
                 aspects = sorted({aspect for aspect, _ in sums.items() ^ other_sums.items()})
                 raise InvariantViolated(
@@ -54,23 +47,13 @@ class SeenDigests:
                 )
 
 
-def check_peers_verify(
-    parent: FederationState, parent_domain: str, child: FederationState, child_domain: str
-) -> None:
+def check_peers_verify(parent: FederationState, parent_domain: str, child: FederationState, child_domain: str) -> None:
     """Raises `InvariantViolated` unless a child finds that every section in its parent's report matches."""
-    downstream = LinkScope(
-        parent, parent_domain, parent.controller, PeerRole.CHILD, child.controller, child_domain
-    )
-    upstream = LinkScope(
-        child, child_domain, child.controller, PeerRole.PARENT, parent.controller, parent_domain
-    )
-    at_parent, at_child = (
-        PeerVerification(DigestHistory(state), lambda: None) for state in (parent, child)
-    )
+    downstream = LinkScope(parent, parent_domain, parent.controller, PeerRole.CHILD, child.controller, child_domain)
+    upstream = LinkScope(child, child_domain, child.controller, PeerRole.PARENT, parent.controller, parent_domain)
+    at_parent, at_child = (PeerVerification(DigestHistory(state), lambda: None) for state in (parent, child))
     at_child.receive_from_bundle(upstream, at_parent.build_bundle_report(downstream, 1), (), 1, 1)
     for section in at_parent.verdicts | at_child.verdicts:
         verdict = at_child.verdicts.get(section)
         if verdict is None or not verdict.serial or verdict.mismatch:
-            raise InvariantViolated(
-                "I1", f"{child.controller} cannot verify {section} against its parent: {verdict}"
-            )
+            raise InvariantViolated("I1", f"{child.controller} cannot verify {section} against its parent: {verdict}")

@@ -16,11 +16,7 @@ from federation.state.conflicts import build_conflict_record
 from federation.sync.name_claims import find_pending_withdrawals, write_withdrawals
 from federation.writes import pruned_values
 from federation.writes.domains import DomainDeclaration, declare_domain
-from federation.writes.key_change import (
-    find_key_to_retire,
-    needs_new_incarnation,
-    write_key_retirement,
-)
+from federation.writes.key_change import find_key_to_retire, needs_new_incarnation, write_key_retirement
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.node_chains import find_pending_collisions, record_collisions
 from federation.writes.pending_records import (
@@ -40,12 +36,7 @@ from federation.writes.placement import (
 from federation.writes.proposal import Proposal
 from federation.writes.repair import iter_preempted, reappend_masked, reappend_preempted
 from federation.writes.signing_blocked import blocked_reason
-from federation.writes.transfers import (
-    authority_key,
-    find_pending_completions,
-    find_pending_releases,
-    release_key,
-)
+from federation.writes.transfers import authority_key, find_pending_completions, find_pending_releases, release_key
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.simulation.theft.record import MOVED_NODE
 
@@ -107,9 +98,7 @@ def _find_key_to_retire(replica: Replica) -> str:
     key_id = replica.controller.signer_for(state).key_id
     if blocked_reason(state, identity.origin, identity.domain, key_id):
         return ""
-    return find_key_to_retire(
-        state, identity, key_id, may_lack_events=may_lack_own_events(state, identity)
-    )
+    return find_key_to_retire(state, identity, key_id, may_lack_events=may_lack_own_events(state, identity))
 
 
 def _retire_key(replica: Replica) -> None:
@@ -133,9 +122,7 @@ def _copy_late_writes(proposal: Proposal) -> None:
 
 def look_at_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
-    if replica.is_leader and find_pending_timestamp_caps(
-        replica.state, replica.controller.domain, _latest_ms(replica)
-    ):
+    if replica.is_leader and find_pending_timestamp_caps(replica.state, replica.controller.domain, _latest_ms(replica)):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
 
 
@@ -186,9 +173,7 @@ def write_declaration(proposal: Proposal, child: Controller) -> None:
         write,
         DomainDeclaration(
             domain=child.domain,
-            spec=domain_pb2.DomainSpec(
-                parent=child.parent_domain, conflict_strategy=child.first_strategy
-            ),
+            spec=domain_pb2.DomainSpec(parent=child.parent_domain, conflict_strategy=child.first_strategy),
             master_of_record=child.first_master,
             level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
             controller=child.name,

@@ -10,16 +10,7 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.sync import fork_search
-from federation.sync.effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Deliver,
-    Effect,
-    Ingest,
-    Live,
-    Send,
-)
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send
 from federation.sync.link.transport import PeerPath
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
@@ -308,13 +299,10 @@ class Endpoint:
         limit = state.limit(stream)
         if limit is not None and run.seal.sequence > limit.last:
             return True
-        if state.validity.restrictions.list_deferring_controllers(
-            stream, state.authority.is_within
-        ):
+        if state.validity.restrictions.list_deferring_controllers(stream, state.authority.is_within):
             return True
-        if (
-            stream.origin.controller in self.replica.controller.fleet.history.forgetful
-            and state.keys.is_replaced(stream, run.seal.key_id, state.authority)
+        if stream.origin.controller in self.replica.controller.fleet.history.forgetful and state.keys.is_replaced(
+            stream, run.seal.key_id, state.authority
         ):
             return True  # A second retirement must cover the run, or the fleet does not converge.
         return not state.keys.has_key(stream.origin.controller, run.seal.key_id)
@@ -346,9 +334,7 @@ class Endpoint:
             self._perform([Send(sync_pb2.Frame(show_run=outcome))])
             return
         if isinstance(outcome, event_pb2.Run):
-            self.replica.submit(
-                lambda p: adopt(p, outcome, self.session.peer), lambda at, _: self._compare(at)
-            )
+            self.replica.submit(lambda p: adopt(p, outcome, self.session.peer), lambda at, _: self._compare(at))
             return
         self._comparing = None
         replica, peer = self.replica, self.session.peer
@@ -362,8 +348,7 @@ class Endpoint:
                 self.close("this replica is behind its log")
         elif outcome.local_truncations:
             replica.submit(
-                lambda p: truncate(p, outcome.local_truncations, peer, outcome.adopted_offset),
-                self._close_if_rejected,
+                lambda p: truncate(p, outcome.local_truncations, peer, outcome.adopted_offset), self._close_if_rejected
             )
         elif outcome.peer_truncations:
             demand = sync_pb2.Truncate()
@@ -391,9 +376,7 @@ class Endpoint:
         elif frame.HasField("run_shown"):
             self._compare(frame.run_shown)
         elif frame.HasField("truncate"):
-            streams = read_on(
-                fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit
-            )
+            streams = read_on(fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit)
             peer = self.session.peer
             self.replica.submit(lambda p: truncate(p, streams, peer), _ignore)
 
@@ -413,9 +396,7 @@ class Endpoint:
 
     def _note_protocol_error(self, effect: Close) -> None:
         if effect.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR:
-            raise InvariantViolated(
-                "I15", f"{self.replica.name} and {self.session.peer}: {effect.message}"
-            )
+            raise InvariantViolated("I15", f"{self.replica.name} and {self.session.peer}: {effect.message}")
 
     def _announce_in_sync(self) -> None:
         if self.open and not self.replica.controller.keep_open:

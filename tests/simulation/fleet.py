@@ -46,10 +46,7 @@ SIZES = (3, 3, 3, 4, 4, 4, 5, 5, 5, 5, 5, 6, 6, 7, 9, 15)
 MAX_CONTESTED = 2
 
 #: The conflict strategies of domains.
-STRATEGIES = (
-    domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS,
-    domain_pb2.CONFLICT_STRATEGY_MASTER_WINS,
-)
+STRATEGIES = (domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS, domain_pb2.CONFLICT_STRATEGY_MASTER_WINS)
 
 #: Share of slow links.
 SLOW = 0.25
@@ -100,9 +97,7 @@ class Controller:
             self.first_master = f"c{above}"
             above = fleet.controllers[above].parent
         self.autonomy = authority_pb2.Autonomy(
-            can_operate_isolated=chance(0.8),
-            can_modify_policies=chance(0.8),
-            can_deploy_versions=chance(0.8),
+            can_operate_isolated=chance(0.8), can_modify_policies=chance(0.8), can_deploy_versions=chance(0.8)
         )
         #: The conflict strategy with which its domain is declared.
         self.first_strategy = world.chance.choice(STRATEGIES)
@@ -145,11 +140,7 @@ class Controller:
 
     def signer_for(self, state: FederationState) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
-        known = [
-            each
-            for each in self.signers[self.oldest_signer + 1 :]
-            if state.keys.has_key(self.name, each.key_id)
-        ]
+        known = [each for each in self.signers[self.oldest_signer + 1 :] if state.keys.has_key(self.name, each.key_id)]
         for signer in reversed(known):
             if not check_signing_key(state, self.origin(state), self.domain, signer.key_id):
                 return signer
@@ -170,9 +161,7 @@ class Controller:
 
     def choose_incarnation(self, previous: str) -> str:
         """Returns a new incarnation above `previous`. The number of simulated events replaces the random bits."""
-        return choose_restored_incarnation(
-            previous, self.wall_ms(), b"%d" % self.fleet.world.events
-        )
+        return choose_restored_incarnation(previous, self.wall_ms(), b"%d" % self.fleet.world.events)
 
     def next_signer(self) -> KeyedHashSigner:
         """Returns a prepared next key."""
@@ -231,9 +220,7 @@ class Controller:
         if uplink is None or not uplink.is_syncing or self.parent is None:
             return False
         above = self.fleet.controllers[self.parent].leader
-        return above is not None and any(
-            e.child == self.number and e.is_syncing for e in above.endpoints
-        )
+        return above is not None and any(e.child == self.number and e.is_syncing for e in above.endpoints)
 
     @property
     def is_in_sync(self) -> bool:
@@ -250,12 +237,7 @@ class Controller:
 
     def dial_soon(self) -> None:
         """Connects to the parent after a delay, unless it is doing so already."""
-        if (
-            self.parent is None
-            or self.courier
-            or self._dialling
-            or (self.is_dismissed and self.fleet.healed)
-        ):
+        if self.parent is None or self.courier or self._dialling or (self.is_dismissed and self.fleet.healed):
             return
         self._dialling = True
         world = self.fleet.world
@@ -296,26 +278,16 @@ class Controller:
         if above is None or not link.is_clear or not self.fleet.may_connect(self):
             self.dial_soon()
             return
-        if self.predecessor and not any(
-            end.state.authority.get_record(self.domain) for end in (leader, above)
-        ):
+        if self.predecessor and not any(end.state.authority.get_record(self.domain) for end in (leader, above)):
             self.dial_soon()  # The parent cannot authenticate the successor, which has no grant to present.
             return
         connection = Connection(self.fleet.world, link)
         keep_open = self.keep_open or self.fleet.healed
         ends = [
             Endpoint(
-                replica,
-                connection,
-                role,
-                {peer.name: peer.domain},
-                keep_open=keep_open,
-                batch_events=self.batch_events,
+                replica, connection, role, {peer.name: peer.domain}, keep_open=keep_open, batch_events=self.batch_events
             )
-            for replica, role, peer in (
-                (leader, PeerRole.PARENT, parent),
-                (above, PeerRole.CHILD, self),
-            )
+            for replica, role, peer in ((leader, PeerRole.PARENT, parent), (above, PeerRole.CHILD, self))
         ]
         for end in reversed(ends):
             end.start()
@@ -337,18 +309,11 @@ class Fleet:
         self.controllers: list[Controller] = []
         for number, parent in enumerate(parents):
             self.controllers.append(Controller(self, number, parent if number else None))
-        self.contested = [
-            world.chance.choice(self.controllers[1:])
-            for _ in range(world.between(1, MAX_CONTESTED))
-        ]
+        self.contested = [world.chance.choice(self.controllers[1:]) for _ in range(world.between(1, MAX_CONTESTED))]
         self.by_name = {c.name: c for c in self.controllers}
         self.controller_of_domain = {c.domain: c for c in self.controllers}
         links = {
-            n: Link(
-                n,
-                world.between(*(SLOW_MS if world.happens(SLOW) else (1, 30))),
-                world.between(0, 20),
-            )
+            n: Link(n, world.between(*(SLOW_MS if world.happens(SLOW) else (1, 30))), world.between(0, 20))
             for n in range(1, len(parents))
         }
         self.network = Network(world, links, parents)
@@ -426,9 +391,7 @@ class Fleet:
             child.dial_soon()
         return bool(children)
 
-    def switch(
-        self, source: Controller, state: FederationState, name: str, parent: Controller
-    ) -> Controller:
+    def switch(self, source: Controller, state: FederationState, name: str, parent: Controller) -> Controller:
         """The host of a moved controller runs its successor from now on: with the same key, and an empty log."""
         successor = Controller(self, len(self.controllers), parent.number, name)
         successor.signers, successor.predecessor = [source.signer_for(state)], source.name
@@ -500,9 +463,7 @@ class Fleet:
 
         def write(proposal: Proposal) -> None:
             if root.domain not in proposal.state.authority.records:
-                proposal.write(
-                    root.domain, f"domains/{root.domain}", GENESIS, genesis, principal="operator"
-                )
+                proposal.write(root.domain, f"domains/{root.domain}", GENESIS, genesis, principal="operator")
 
         def done(value: None, error: Exception | None) -> None:
             if error is not None:

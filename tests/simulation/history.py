@@ -44,11 +44,7 @@ class WriteId(NamedTuple):
 
 def identify(domain: str, write: Write) -> WriteId:
     """Returns the identity of a write in a domain."""
-    request = write.request_id or (
-        write.principal,
-        write.stamp,
-        write.event().moved_from.SerializeToString(),
-    )
+    request = write.request_id or (write.principal, write.stamp, write.event().moved_from.SerializeToString())
     return WriteId(Key(domain, write.subject, write.aspect), request)
 
 
@@ -208,9 +204,7 @@ class History:
             and not write.event().HasField("moved_from")
             and all(each.stamp != write.stamp for each in self.by_key[name.key])
         ):
-            raise InvariantViolated(
-                "I7", f"{name} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms"
-            )
+            raise InvariantViolated("I7", f"{name} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms")
         self.originals.add((name, get_execution(write)))
         self.by_key[name.key].append(write)
         if write.aspect == "stream_sealed":
@@ -248,9 +242,7 @@ class History:
     def note_received_at_root(self, stream: StreamId, run: event_pb2.Run, bound: int) -> None:
         """The root received a run. `bound` is the highest timestamp that correct clocks could have given it (I7)."""
         lasts, bounds = self.received_at_root.setdefault(stream, ([], []))
-        while (
-            lasts and lasts[-1] >= run.first_sequence
-        ):  # The root's log was restored from a backup.
+        while lasts and lasts[-1] >= run.first_sequence:  # The root's log was restored from a backup.
             lasts.pop()
             bounds.pop()
         lasts.append(run.seal.sequence)

@@ -42,8 +42,7 @@ class Intrigue:
         masters = [
             each.leader
             for each in fleet.controllers
-            if each.leader
-            and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
+            if each.leader and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
         ]
         if not masters:
             return
@@ -53,21 +52,13 @@ class Intrigue:
             state, name = proposal.state, child.name
             domain = require_downstream_domain(state, proposal.identity.domain, name)
             if age_ms:
-                positions = replica.search(
-                    find_positions_before(state, name, domain, proposal.wall_ms - age_ms)
-                )
+                positions = replica.search(find_positions_before(state, name, domain, proposal.wall_ms - age_ms))
                 revocation = build_revocation(state, name, domain, positions, VOID_SINCE)
             else:
                 revocation = decide_revocation(
-                    state,
-                    name,
-                    domain,
-                    "stolen",
-                    is_recovering=is_recovering(state, proposal.identity),
+                    state, name, domain, "stolen", is_recovering=is_recovering(state, proposal.identity)
                 )
-            proposal.write(
-                domain, f"controllers/{name}", STREAM_SEALED, revocation, principal=PRINCIPAL
-            )
+            proposal.write(domain, f"controllers/{name}", STREAM_SEALED, revocation, principal=PRINCIPAL)
             if world.happens(REPLACED):
                 grant_key(proposal, child, is_replacement=True)
             world.trace(f"{replica.name} revokes {name} as of {age_ms} ms ago")
@@ -84,8 +75,7 @@ class Intrigue:
         masters = [
             each.leader
             for each in fleet.controllers
-            if each.leader
-            and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
+            if each.leader and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
         ]
         if not masters:
             return
@@ -138,9 +128,7 @@ class Intrigue:
         at = state.received(stream)
         if signer is child.signers[0] and not (
             state.validity.restrictions.revoked_incarnation(child.name)
-            or state.keys.is_retired_before(
-                stream, stream.domain, at + 1, signer.key_id, state.authority
-            )
+            or state.keys.is_retired_before(stream, stream.domain, at + 1, signer.key_id, state.authority)
         ):
             return None  # It is valid.
         self._fleet.history.forged.add(stream)
@@ -155,9 +143,7 @@ class Intrigue:
         made = seal(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
             made.key_id = child.signer_for(state).key_id
-        return event_pb2.Run(
-            stream=stream_to_message(stream), first_sequence=at + 1, events=[event], seal=made
-        )
+        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=at + 1, events=[event], seal=made)
 
     def _own(self, state: FederationState, child: Controller) -> StreamId | None:
         origin = Origin(child.name, max(state.keys.list_generations(child.name), default="1"))
@@ -172,8 +158,6 @@ class Intrigue:
             if stream.domain == child.domain
             and stream.lane is Lane.CONTROL
             and stream.origin.controller not in (child.name, state.controller)
-            and not state.authority.is_within(
-                self._fleet.by_name[stream.origin.controller].domain, child.domain
-            )
+            and not state.authority.is_within(self._fleet.by_name[stream.origin.controller].domain, child.domain)
         ]
         return self._world.chance.choice(sorted(above)) if above else None

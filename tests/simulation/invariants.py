@@ -63,9 +63,7 @@ class _Void:
 
     def __init__(self, fleet: Fleet, stored: Stored) -> None:
         self._seals: defaultdict[str, list[Any]] = defaultdict(list)
-        revocations = [
-            (stream, write) for stream, write in stored if write.aspect == "stream_sealed"
-        ]
+        revocations = [(stream, write) for stream, write in stored if write.aspect == "stream_sealed"]
         # Upstream authors come first, because their revocations can void the others.
         # A replaced root revokes itself, so its later incarnations come before its earlier ones.
         revocations.sort(key=lambda each: each[0].origin.incarnation, reverse=True)
@@ -85,12 +83,8 @@ class _Void:
             if origin.incarnation <= body.incarnation:
                 named = [
                     end.last_sequence
-                    for end in (
-                        *body.streams,
-                        *self._separate_ends[Origin(body.controller, body.incarnation)],
-                    )
-                    if (end.domain, end.incarnation, end.lane)
-                    == (stream.domain, origin.incarnation, int(stream.lane))
+                    for end in (*body.streams, *self._separate_ends[Origin(body.controller, body.incarnation)])
+                    if (end.domain, end.incarnation, end.lane) == (stream.domain, origin.incarnation, int(stream.lane))
                 ]
                 found.append(min(named, default=0))
         return min(found, default=None)
@@ -111,9 +105,7 @@ def _check_void(fleet: Fleet, states: dict[str, FederationState], void: _Void) -
         for stream, held in state.streams.items():
             last = void.last(stream)
             if last is not None and held.applied > last:
-                _fail(
-                    "I10", f"{name} has {stream} in effect up to {held.applied}, sealed at {last}"
-                )
+                _fail("I10", f"{name} has {stream} in effect up to {held.applied}, sealed at {last}")
         for key, siblings in state.table.items():
             for write in siblings:
                 if void.write(key, write.dot):
@@ -129,9 +121,7 @@ def _state(controller: Controller) -> FederationState:
 
 def shared_domains(fleet: Fleet, child: Controller) -> set[str]:
     """Returns the domains whose events a child and its parent exchange: its path, its own domain, and those below."""
-    shared = {
-        c.domain for c in fleet.controllers if child in _path(fleet, c) and not c.is_abandoned
-    }
+    shared = {c.domain for c in fleet.controllers if child in _path(fleet, c) and not c.is_abandoned}
     return shared | {c.domain for c in _path(fleet, child)}
 
 
@@ -162,9 +152,7 @@ def _needs_operator(fleet: Fleet, child: Controller) -> bool:
     """Returns whether a link waits for a grant or a confirmation, which nobody gives in a retired subtree."""
     ends = _path(fleet, child)[:2]
     return any(leader_of(each).proposal().signing_blocked for each in ends) or any(
-        state.authority.get_path(child.domain) is None
-        or state.blocked
-        or state.validity.restrictions.list_deferred()
+        state.authority.get_path(child.domain) is None or state.blocked or state.validity.restrictions.list_deferred()
         for state in map(_state, ends)
     )
 
@@ -196,8 +184,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
                 forged = stream in fleet.history.forged
                 _fail(
                     "I11" if forged else "I21" if stream.domain in SHARED_IDS else "I15",
-                    f"{controller.name} holds back {stream} at {held.applied} of {due}: "
-                    f"{held.waiting_reason}",
+                    f"{controller.name} holds back {stream} at {held.applied} of {due}: {held.waiting_reason}",
                 )
     for child in _list_syncing_children(fleet):
         assert child.parent is not None
@@ -213,10 +200,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
             is_private = audit and fleet.by_name[stream.origin.controller].domain not in beneath
             if here != (0 if is_private else there):
                 forged = stream in fleet.history.forged
-                _fail(
-                    "I11" if forged else "I15",
-                    f"{stream}: {child.name} holds {here}, its parent {there}",
-                )
+                _fail("I11" if forged else "I15", f"{stream}: {child.name} holds {here}, its parent {there}")
 
 
 def _counting(state: FederationState, stream: StreamId) -> int:
@@ -264,9 +248,7 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
             and (stream.domain in state.authority.records or not fleet.is_retired(stream.domain))
             for stream in state.confirmations.unconfirmed
         ):
-            _fail(
-                "I1", f"{name} takes {state.confirmations.unconfirmed} for unseen by their masters"
-            )
+            _fail("I1", f"{name} takes {state.confirmations.unconfirmed} for unseen by their masters")
     views = {name: _view(state) for name, state in states.items()}
     for child in _list_syncing_children(fleet):
         assert child.parent is not None
@@ -277,12 +259,8 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
             if below != above:
                 differing = [k for k in {**below, **above} if below.get(k) != above.get(k)]
                 _fail("I1", f"{child.name} and {parent.name} differ on {differing[:3]}")
-            recorded = {
-                i for i, (k, _) in states[child.name].conflicts.recorded.items() if k[0] == domain
-            }
-            if recorded != {
-                i for i, (k, _) in states[parent.name].conflicts.recorded.items() if k[0] == domain
-            }:
+            recorded = {i for i, (k, _) in states[child.name].conflicts.recorded.items() if k[0] == domain}
+            if recorded != {i for i, (k, _) in states[parent.name].conflicts.recorded.items() if k[0] == domain}:
                 _fail("I1", f"{child.name} and {parent.name} know other conflicts of {domain}")
         check_peers_verify(states[parent.name], parent.domain, states[child.name], child.domain)
 
@@ -298,8 +276,7 @@ def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:
     for write in listed:
         alias = find_alias(write)
         if seen.get(write.origin, 0) < write.sequence or (
-            alias
-            and not any(covers(w.context, write.dot) and covers(w.context, alias) for w in listed)
+            alias and not any(covers(w.context, write.dot) and covers(w.context, alias) for w in listed)
         ):
             maximal.add(write.dot)
     return maximal
@@ -338,9 +315,7 @@ def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Store
                 continue  # One of the values is void or lost.
             fleet.history.figures.conflicts += 1
             if not any(_values(group, request_of) <= listed for listed in recorded):
-                _fail(
-                    "I2", f"the conflict of {group} on {key} is not recorded at {master.controller}"
-                )
+                _fail("I2", f"the conflict of {group} on {key} is not recorded at {master.controller}")
 
 
 def _check_deletions(fleet: Fleet, root: FederationState) -> None:
@@ -348,21 +323,15 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
     deleted = fleet.history.deleted
     for key, deletions in root.table.items():
         # Only the clients, which delete nodes, record what they had seen.
-        if key.domain not in root.authority.records or not all(
-            get_execution(w) in deleted for w in deletions
-        ):
+        if key.domain not in root.authority.records or not all(get_execution(w) in deleted for w in deletions):
             continue
         if key.aspect != "existence" or any(write.body().exists for write in deletions):
             continue
-        seen = fleet.history.add_superseded(
-            value for write in deletions for value in deleted[get_execution(write)]
-        )
+        seen = fleet.history.add_superseded(value for write in deletions for value in deleted[get_execution(write)])
         for aspect in VALUE_ASPECTS:
             for write in root.siblings(Key(*key[:2], aspect)):
                 if identify(key.domain, write) not in seen:
-                    _fail(
-                        "I2", f"{write.dot} of {key.subject} is lost to a deletion, and no conflict"
-                    )
+                    _fail("I2", f"{write.dot} of {key.subject} is lost to a deletion, and no conflict")
 
 
 def _recorded(state: FederationState, key: Key) -> list[list[Dot]]:
@@ -382,10 +351,7 @@ def _check_durability(fleet: Fleet) -> None:
     """I3: an acknowledged write is in the log of its controller, unless a restore has replaced that log."""
     requests = {each.name: each.log.list_requests() for each in fleet.controllers}
     for request_id, writer in fleet.history.acknowledged:
-        if (
-            request_id not in requests[writer]
-            and (request_id, writer) not in fleet.history.destroyed
-        ):
+        if request_id not in requests[writer] and (request_id, writer) not in fleet.history.destroyed:
             _fail("I3", f"{request_id} was acknowledged, but {writer} has lost it")
 
 
@@ -432,11 +398,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
 
 
 def _check_strategy(
-    root: FederationState,
-    key: Key,
-    stands: Term,
-    winning: tuple[Write, Tenure],
-    losing: tuple[Write, Tenure],
+    root: FederationState, key: Key, stands: Term, winning: tuple[Write, Tenure], losing: tuple[Write, Tenure]
 ) -> None:
     """Checks the order of two values of one tenure, whatever the domain's strategy is by now.
 
@@ -454,9 +416,7 @@ def _check_strategy(
         terms_are_level = winner.term <= root.authority.get_term(key.domain)
     else:
         # The terms that each writer knew apply, unless a rival record has replaced the one that they knew.
-        terms_are_level = winner.term == loser.term and (
-            stands == lost.since or winner.term < stands
-        )
+        terms_are_level = winner.term == loser.term and (stands == lost.since or winner.term < stands)
     if terms_are_level and order(winner, won) < order(loser, lost):
         _fail("I6", f"{key}: {winner.dot} ({won}) wins against {loser.dot} ({lost})")
 
@@ -474,24 +434,15 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     for key, siblings in root.table.items():
         lane = key.aspect.lane
         for write in siblings:
-            if (
-                root.effective_stamp(key, write) > now
-                and write.origin.controller in with_peer_clock
-            ):
-                _fail(
-                    "I7",
-                    f"{key} by {write.dot} counts as made {write.stamp >> 16} ms, in the future",
-                )
+            if root.effective_stamp(key, write) > now and write.origin.controller in with_peer_clock:
+                _fail("I7", f"{key} by {write.dot} counts as made {write.stamp >> 16} ms, in the future")
             if write.origin.controller == fleet.root.name:
                 continue
             stream = StreamId(key.domain, write.origin, lane)
             bound = fleet.history.bound_at_root(stream, write.sequence)
             effective = root.timestamp_caps.effective_stamp(key.domain, lane, write)
             if bound is not None and effective > bound:
-                _fail(
-                    "I7",
-                    f"{stream} {write.sequence} counts from {effective >> 16} ms, but came by {bound >> 16} ms",
-                )
+                _fail("I7", f"{stream} {write.sequence} counts from {effective >> 16} ms, but came by {bound >> 16} ms")
 
 
 def _check_requests(fleet: Fleet) -> None:
@@ -513,22 +464,15 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
             is_copy = all(each[1] != writer for each in executions & history.tenures.keys())
             if (request_id, writer) not in history.audited and not is_copy:
                 _fail("I12", f"{request_id}, executed by {writer}, has no audit entry")
-    at_root = {
-        (write.origin.controller, write.stamp) for _, write in stored if write.aspect == "audit"
-    }
+    at_root = {(write.origin.controller, write.stamp) for _, write in stored if write.aspect == "audit"}
     for member in fleet.members:
         entries = list(iter_writes(member.log.commits, Lane.AUDIT))
-        accounted = at_root | {
-            (w.origin.controller, w.stamp) for s, w in entries if void.covers(s, w.sequence)
-        }
+        accounted = at_root | {(w.origin.controller, w.stamp) for s, w in entries if void.covers(s, w.sequence)}
         for stream, write in entries:
             if (stream.origin.controller, write.stamp) not in accounted and not is_reported(
                 reports, stream.domain, write
             ):
-                _fail(
-                    "I12",
-                    f"the root lacks the audit entry {stream} {write.sequence} of {member.name}",
-                )
+                _fail("I12", f"the root lacks the audit entry {stream} {write.sequence} of {member.name}")
 
 
 def _find_actionable_conflicts(state: FederationState) -> set[str]:
@@ -542,12 +486,8 @@ def _find_reordered_conflicts(live: FederationState, fresh: FederationState) -> 
 
     A preloaded decision unblocks its stream earlier, so other values are briefly concurrent.
     """
-    left, right = (
-        each.validity.preloaded.records.get(RUN_DECISION, set()) for each in (live, fresh)
-    )
-    domains = {
-        decision_stream(RUN_DECISION.message.FromString(body)).domain for body in left ^ right
-    }
+    left, right = (each.validity.preloaded.records.get(RUN_DECISION, set()) for each in (live, fresh))
+    domains = {decision_stream(RUN_DECISION.message.FromString(body)).domain for body in left ^ right}
     affected = {
         conflict_id
         for state in (live, fresh)
@@ -568,11 +508,7 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
         if fresh.validity.is_final:
             break
         fresh = ObservedState(
-            controller.name,
-            VERIFIER,
-            ROOT.public_key,
-            fleet.history,
-            fresh.validity.invalidations_to_preload(),
+            controller.name, VERIFIER, ROOT.public_key, fleet.history, fresh.validity.invalidations_to_preload()
         )
     live = states[controller.name]
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:

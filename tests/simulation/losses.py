@@ -23,9 +23,7 @@ from tests.simulation.history import WriteId, identify
 from tests.simulation.world import InvariantViolated
 
 
-def iter_writes(
-    commits: Iterable[event_pb2.Commit], lane: Lane | None = None
-) -> Iterator[tuple[StreamId, Write]]:
+def iter_writes(commits: Iterable[event_pb2.Commit], lane: Lane | None = None) -> Iterator[tuple[StreamId, Write]]:
     """Yields the events in the runs of some commits, optionally only those of one lane."""
     decoder = EventDecoder()
     for commit in commits:
@@ -43,9 +41,7 @@ def check_losses(fleet: Fleet) -> None:
     reported: set[WriteId] = set()
     for member in fleet.members:
         state, log = leader_of(member).state, member.log
-        current = (
-            identify(key.domain, write) for key, values in state.table.items() for write in values
-        )
+        current = (identify(key.domain, write) for key, values in state.table.items() for write in values)
         repairs = [commit for commit in log.commits if commit.repair.adopted]
         commits = [*log.commits, *map(state.validity.truncations.filter_commit, repairs)]
         overwritten = _iter_overwritten_by_thief(fleet, commits)
@@ -104,9 +100,7 @@ def _check_needless_conflicts(fleet: Fleet) -> None:
         for name in current & history.since_repair:
             # A repeated half of a move has the identity of the record that it replaces.
             if returned := current & history.replaced[name] - {name}:
-                raise InvariantViolated(
-                    "I16", f"{name} conflicts with {returned}, which it had replaced"
-                )
+                raise InvariantViolated("I16", f"{name} conflicts with {returned}, which it had replaced")
 
 
 def _require_reports(
@@ -125,8 +119,7 @@ def _require_reports(
             continue
         if not is_reported(reports, stream.domain, write):
             raise InvariantViolated(
-                "I16",
-                f"{holder.name} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told",
+                "I16", f"{holder.name} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told"
             )
         reported.add(name)
     return reported

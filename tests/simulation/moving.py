@@ -23,13 +23,7 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PL
 from federation.events.causality import covers
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, StreamId, get_controller_id_for_domain
-from federation.state.moves import (
-    find_due_switch,
-    get_known_moves,
-    is_before_cutoff,
-    pause_reason,
-    read_reply,
-)
+from federation.state.moves import find_due_switch, get_known_moves, is_before_cutoff, pause_reason, read_reply
 from federation.state.state import FederationState
 from federation.writes import moves
 from federation.writes.move_copies import find_incomplete_nodes, find_nodes_to_move, move_nodes
@@ -104,17 +98,11 @@ class Moving:
             if not get_known_moves(proposal.state):
                 source, parent = self._source.domain, self._parent.domain
                 state = proposal.state
-                if not state.authority.records.keys() >= {source, parent} or self._is_blocked(
-                    proposal
-                ):
+                if not state.authority.records.keys() >= {source, parent} or self._is_blocked(proposal):
                     raise WrongState("the move is blocked")
-                move = DomainMove(
-                    source=source, parent=parent, successor=self._domain, principal=PRINCIPAL
-                )
+                move = DomainMove(source=source, parent=parent, successor=self._domain, principal=PRINCIPAL)
                 moves.start_move(proposal, move)
-                self._world.trace(
-                    f"{self._coordinator.name} orders the move of {source} below {parent}"
-                )
+                self._world.trace(f"{self._coordinator.name} orders the move of {source} below {parent}")
 
         def answer(value: None, error: Exception | None) -> None:
             self._is_ordered = error is None
@@ -166,16 +154,13 @@ class Moving:
                 for _ in range(self._world.between(1, 5)):
                     writer.leader.submit(partial(self._draft_in, self._source.domain, writer), note)
 
-    def _draft_in(
-        self, domain: str, writer: Controller, proposal: Proposal
-    ) -> list[tuple[Key, Write]]:
+    def _draft_in(self, domain: str, writer: Controller, proposal: Proposal) -> list[tuple[Key, Write]]:
         world, table = self._world, proposal.state.authority
         version = str(world.events)
         here = [
             n
             for n in self._nodes
-            if (p := PLACEMENT.read(proposal, domain, n))
-            and (p.domain == domain or domain in table.retired)
+            if (p := PLACEMENT.read(proposal, domain, n)) and (p.domain == domain or domain in table.retired)
         ]
         facts: dict[Any, Any]
         if world.happens(0.4):
@@ -196,9 +181,7 @@ class Moving:
             }
         unconfirmed = not table.is_master_of_record(writer.name, domain)
         write = partial(proposal.write, principal=PRINCIPAL, unconfirmed=unconfirmed)
-        return [
-            (Key(domain, subject, a), write(domain, subject, a, body)) for a, body in facts.items()
-        ]
+        return [(Key(domain, subject, a), write(domain, subject, a, body)) for a, body in facts.items()]
 
     def _note(self, written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
         self._acknowledged += written or ()
@@ -213,23 +196,13 @@ class Moving:
                 self._lead(replica, move)
             if moves.must_report_cutoff(state, move, me.domain):
                 replica.submit(partial(moves.report_cutoff, move=move), _ignore)
-            asked = {
-                MovePhase.ORDERED: move.parent,
-                MovePhase.OFFERED: move.source,
-                MovePhase.COPIED: move.successor,
-            }
+            asked = {MovePhase.ORDERED: move.parent, MovePhase.OFFERED: move.source, MovePhase.COPIED: move.successor}
             is_asked = asked.get(MovePhase(move.phase)) == me.domain
-            if (
-                is_asked
-                and not read_reply(state, move, me.domain).order_id
-                and not pause_reason(state, me.domain)
-            ):
+            if is_asked and not read_reply(state, move, me.domain).order_id and not pause_reason(state, me.domain):
                 replica.submit(partial(self._reply, me, move), _ignore)
         if self._successor is None and find_due_switch(state, me.domain):
             self._left_with = {stream: held.applied for stream, held in state.own_streams().items()}
-            self._successor = self._fleet.switch(
-                me, state, get_controller_id_for_domain(self._domain), self._parent
-            )
+            self._successor = self._fleet.switch(me, state, get_controller_id_for_domain(self._domain), self._parent)
             self._world.trace(f"{me.name} becomes {self._successor.name}")
 
     def _lead(self, replica: Replica, move: DomainMove) -> None:
@@ -240,16 +213,11 @@ class Moving:
             for _ in range(world.between(1, 5)):
                 world.after(world.between(0, 150), self._write)
         subjects = list(state.iter_subjects(move.source, "nodes"))
-        if moves.is_moving_nodes(state, move) and (
-            left := find_nodes_to_move(state, state, move, subjects)
-        ):
+        if moves.is_moving_nodes(state, move) and (left := find_nodes_to_move(state, state, move, subjects)):
             # One node in a commit, so that crashes come between them.
             replica.submit(
                 lambda proposal: move_nodes(
-                    proposal,
-                    moves.reload_move(proposal.state, move),
-                    left[:1],
-                    get_assignment_after_reparenting,
+                    proposal, moves.reload_move(proposal.state, move), left[:1], get_assignment_after_reparenting
                 ),
                 _ignore,
             )
@@ -275,9 +243,7 @@ class Moving:
         else:
             moves.write_reply(proposal, move, MoveReply(serves={}))
             for key, write in self._acknowledged if not self._has_lost_records() else ():
-                if write.origin.controller == self._source.name and not state.siblings(
-                    self._new(key)
-                ):
+                if write.origin.controller == self._source.name and not state.siblings(self._new(key)):
                     _fail(f"{me.name} serves without {key}")
 
     # The check.
@@ -316,9 +282,7 @@ class Moving:
         remaining = [each for each in known if MovePhase(each.phase) != MovePhase.CANCELLED]
         if not remaining:
             has_children = bool(state.authority.list_children(self._source.domain))
-            if known and not (
-                self._is_cancelled_by_user or has_children or history.faults & DISRUPTIVE
-            ):
+            if known and not (self._is_cancelled_by_user or has_children or history.faults & DISRUPTIVE):
                 _fail("the move has stalled without a cause")
             self._check_source_resumes(state)
             return False
@@ -333,12 +297,8 @@ class Moving:
         if move.open_writers:
             _fail(f"{', '.join(move.open_writers)} can still write for the successor")
         above = {each.name for each in self._path(self._source)[1:]}
-        for stream, sequence in (
-            self._left_with.items() if above.isdisjoint(history.forgetful) else ()
-        ):
-            is_optional = self._has_lost_records() and (
-                stream.lane is Lane.AUDIT or state.limit(stream)
-            )
+        for stream, sequence in self._left_with.items() if above.isdisjoint(history.forgetful) else ():
+            is_optional = self._has_lost_records() and (stream.lane is Lane.AUDIT or state.limit(stream))
             if state.received(stream) < sequence and not is_optional:
                 _fail(f"{self._coordinator.name} lacks the end of {stream}")
         there = _state(self._successor)
@@ -384,14 +344,11 @@ class Moving:
             each
             for each in self._fleet.history.by_key.get(self._new(key), ())
             if (origin := each.event().moved_from).domain
-            and (origin.dot.controller, origin.dot.incarnation, origin.dot.sequence)
-            == (*value.origin, value.sequence)
+            and (origin.dot.controller, origin.dot.incarnation, origin.dot.sequence) == (*value.origin, value.sequence)
             and each.body() == value.body()
         ]
 
-    def _check_copies(
-        self, key: Key, coordinator: FederationState, successor: FederationState
-    ) -> None:
+    def _check_copies(self, key: Key, coordinator: FederationState, successor: FederationState) -> None:
         new_key = self._new(key)
         for value in coordinator.siblings(key):
             copies = self._copies(key, value)
@@ -414,9 +371,7 @@ class Moving:
 
     def _path(self, controller: Controller) -> list[Controller]:
         """Returns a controller and those above it, the nearest first."""
-        above = (
-            self._fleet.controllers[controller.parent] if controller.parent is not None else None
-        )
+        above = self._fleet.controllers[controller.parent] if controller.parent is not None else None
         return [controller, *(self._path(above) if above else ())]
 
 

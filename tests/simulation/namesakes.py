@@ -56,13 +56,7 @@ class Namesakes:
 
     def list_steps(self) -> list[tuple[Callable[[], None], int]]:
         """Returns what the operators do at random controllers, each with its highest number of occurrences."""
-        steps = {
-            self._declare: 8,
-            self._create_node: 5,
-            self._use: 8,
-            self._move_node: 5,
-            self._delete: 1,
-        }
+        steps = {self._declare: 8, self._create_node: 5, self._use: 8, self._move_node: 5, self._delete: 1}
         return [(partial(self._submit, step), most) for step, most in steps.items()]
 
     def _submit(self, step: Callable[[Controller, Proposal], None]) -> None:
@@ -85,9 +79,7 @@ class Namesakes:
             return
         parent = world.chance.choice(parents)
         served_by = "shared-control" if world.happens(SERVED) else ""
-        if (path := table.get_path(parent)) is None or serves_other_domain(
-            state, served_by, domain
-        ):
+        if (path := table.get_path(parent)) is None or serves_other_domain(state, served_by, domain):
             return
         declaration = DomainDeclaration(
             domain=domain,
@@ -104,21 +96,14 @@ class Namesakes:
 
     def _own_domains(self, controller: Controller, state: FederationState) -> Iterator[str]:
         for by, path in self._declared:
-            if (
-                by is controller
-                and state.authority.get_path(path[-1]) == path
-                and path[-1] in state.authority.records
-            ):
+            if by is controller and state.authority.get_path(path[-1]) == path and path[-1] in state.authority.records:
                 yield path[-1]
 
     def _use(self, controller: Controller, proposal: Proposal) -> None:
         """Writes in both lanes of the controller's domains. Each value names the domain that it is meant for."""
         for domain in self._own_domains(controller, proposal.state):
             meant = _name_of(proposal.state, domain)
-            policy, report = (
-                policy_pb2.PolicySpec(version=meant),
-                node_pb2.ActualState(reported_version=meant),
-            )
+            policy, report = (policy_pb2.PolicySpec(version=meant), node_pb2.ActualState(reported_version=meant))
             proposal.write(domain, POLICY, aspects.POLICY, policy, principal=PRINCIPAL)
             proposal.write(domain, "nodes/n0", ACTUAL_STATE, report, principal="node:n0")
 
@@ -173,10 +158,7 @@ class Namesakes:
             above = self._fleet.controllers[at.parent]
             ends = (states[at.name], states[above.name])
             if any(
-                all(
-                    at.domain in find_domains_with_collision(end, f"domains/{each}") for end in ends
-                )
-                for each in path
+                all(at.domain in find_domains_with_collision(end, f"domains/{each}") for end in ends) for each in path
             ):
                 return
             if ends[1].authority.get_path(domain) != path:

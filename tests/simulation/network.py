@@ -148,17 +148,9 @@ class Network:
         """Returns the links between two controllers, by the number of the child."""
         above_source, above_target = self._above(source), self._above(target)
         common = set(above_source) & set(above_target)
-        return [c for c in above_source if c not in common] + [
-            c for c in reversed(above_target) if c not in common
-        ]
+        return [c for c in above_source if c not in common] + [c for c in reversed(above_target) if c not in common]
 
-    def call(
-        self,
-        source: int,
-        target: int,
-        is_live: Callable[[int], bool],
-        arrive: Callable[[], None],
-    ) -> None:
+    def call(self, source: int, target: int, is_live: Callable[[int], bool], arrive: Callable[[], None]) -> None:
         """Sends a forwarded call or its reply over the sessions of the tree. It is lost if a link is down at the
         start or at the end.
         """

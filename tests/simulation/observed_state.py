@@ -60,16 +60,12 @@ class ObservedState(FederationState):
         applied: AppliedCommit,
     ) -> None:
         self._removed.update(
-            (stream, number)
-            for number, event in enumerate(run.events, run.first_sequence)
-            if is_pruned(event)
+            (stream, number) for number, event in enumerate(run.events, run.first_sequence) if is_pruned(event)
         )
         self.theft.note_stored(decoded.writes)
         super()._append_run(stream, run, decoded, commit, applied)
 
-    def _merge_fast_path(
-        self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
-    ) -> Iterator[Write]:
+    def _merge_fast_path(self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit) -> Iterator[Write]:
         writes = list(writes)
         unchecked = iter(writes)
         for write in super()._merge_fast_path(stream, writes, applied):
@@ -89,13 +85,9 @@ class ObservedState(FederationState):
         self.theft.check_effect(stream, write)
         expected = self._effects.get(stream, 0) + 1
         if write.sequence < expected:
-            raise InvariantViolated(
-                "I9", f"{self.controller} applies {stream} {write.sequence} again"
-            )
+            raise InvariantViolated("I9", f"{self.controller} applies {stream} {write.sequence} again")
         if any((stream, n) not in self._removed for n in range(expected, write.sequence)):
-            raise InvariantViolated(
-                "I4", f"{self.controller} applies {stream} {write.sequence} before {expected}"
-            )
+            raise InvariantViolated("I4", f"{self.controller} applies {stream} {write.sequence} before {expected}")
         self._effects[stream] = write.sequence
         if not self._history.wrote((stream, write.sequence), write.raw):
             raise InvariantViolated(
@@ -120,9 +112,7 @@ class ObservedState(FederationState):
         self._terms[stream.domain] = max(self._terms.get(stream.domain, 0), record.term)
         if stream.domain in SHARED_IDS:
             return
-        known = self._history.masters.setdefault(
-            (stream.domain, tuple(record.since)), record.master_of_record
-        )
+        known = self._history.masters.setdefault((stream.domain, tuple(record.since)), record.master_of_record)
         if known == record.master_of_record:
             return
         # A transfer that was lost or voided cannot reserve its term.
@@ -143,19 +133,11 @@ class ObservedState(FederationState):
             )
         term = self.authority.get_term(stream.domain)
         if not term and write.aspect not in ("authority", "genesis"):
-            raise InvariantViolated(
-                "I4", f"{self.controller} applies {stream} {write.sequence} before its domain"
-            )
+            raise InvariantViolated("I4", f"{self.controller} applies {stream} {write.sequence} before its domain")
         # Its writer may have known a record that lost against a concurrent one.
-        latest = tuple(
-            self._terms.get(at, 0) for at in self.authority.get_path(stream.domain) or ()
-        )
-        must_wait = (
-            write.aspect in ("authority", "key_grant")
-            and stream.domain not in self.authority.retired
-        )
+        latest = tuple(self._terms.get(at, 0) for at in self.authority.get_path(stream.domain) or ())
+        must_wait = write.aspect in ("authority", "key_grant") and stream.domain not in self.authority.retired
         if must_wait and write.term > max(term, latest):
             raise InvariantViolated(
-                "I4",
-                f"{self.controller} applies {stream} {write.sequence} of term {write.term} under {term}",
+                "I4", f"{self.controller} applies {stream} {write.sequence} of term {write.term} under {term}"
             )

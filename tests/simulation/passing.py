@@ -13,11 +13,7 @@ UNNOTICED = 0.3
 
 
 def pass_on(
-    fleet: Fleet,
-    at: Controller,
-    to: Controller,
-    arrive: Callable[[], None],
-    no_way: Callable[[], None],
+    fleet: Fleet, at: Controller, to: Controller, arrive: Callable[[], None], no_way: Callable[[], None]
 ) -> None:
     """Forwards a request. `no_way` is called at the first controller if a hop found its link down; then the request
     went no further. If the request or this answer is lost, nothing is called.

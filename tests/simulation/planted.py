@@ -85,9 +85,7 @@ def _always(value: Any) -> Make:
 
 
 def _catch_up_at_once(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda state, domain: (
-        recovery_module.unfinished_recovery_record(state, domain) is not None
-    )
+    return lambda state, domain: recovery_module.unfinished_recovery_record(state, domain) is not None
 
 
 class _NoCipher:
@@ -171,15 +169,11 @@ def _transfer_under_the_same_term(original: Callable[..., Any]) -> Callable[...,
 
 def _rank_without(**ignored: Any) -> Make:
     """Ranks concurrent values without a part of their precedence."""
-    return lambda original: (
-        lambda state, key, write: original(state, key, write)._replace(**ignored)
-    )
+    return lambda original: lambda state, key, write: original(state, key, write)._replace(**ignored)
 
 
 def _ignore_marks(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda unconfirmed, last_write_wins: original(
-        unconfirmed=unconfirmed, last_write_wins=False
-    )
+    return lambda unconfirmed, last_write_wins: original(unconfirmed=unconfirmed, last_write_wins=False)
 
 
 def _rank_by_present_strategy(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -194,9 +188,7 @@ def _rank_by_present_strategy(original: Callable[..., Any]) -> Callable[..., Any
 
 
 def _lift_only_the_master(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda table, domain, write: (
-        write.term if write.unconfirmed else original(table, domain, write)
-    )
+    return lambda table, domain, write: write.term if write.unconfirmed else original(table, domain, write)
 
 
 def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -213,9 +205,7 @@ def _ignore_admissions(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda keys, stream, *arguments: (
-        ""
-        if is_valid_incarnation(stream.origin.incarnation)
-        else original(keys, stream, *arguments)
+        "" if is_valid_incarnation(stream.origin.incarnation) else original(keys, stream, *arguments)
     )
 
 
@@ -295,30 +285,22 @@ def _trust_pruned_runs(original: Callable[..., Any]) -> Callable[..., Any]:
 #: Bugs that only remove a second protection, and are never planted alone.
 _COMPANION_BUGS = {
     "losers-not-repeated": PlantedBug("I2", state_module, "is_cited", _always(True)),
-    "ancestor-keys-unchecked": PlantedBug(
-        "I11", AncestorKeys, "admit", _always(True), "versions-refused"
-    ),
+    "ancestor-keys-unchecked": PlantedBug("I11", AncestorKeys, "admit", _always(True), "versions-refused"),
 }
 
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", FederationState, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
-    "merge-drops-losers": PlantedBug(
-        "I2", state_module, "merge", _merge_dropping_losers, "losers-not-repeated"
-    ),
+    "merge-drops-losers": PlantedBug("I2", state_module, "merge", _merge_dropping_losers, "losers-not-repeated"),
     "deletions-hide-changes": PlantedBug("I2", state_module, "find_lost_values", _always(())),
     "rivals-unrecorded": PlantedBug("I2", ConflictLedger, "record_concurrent", _always(None)),
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
-    "current-values-removed": PlantedBug(
-        "I3", SupersededEventFinder, "_scan_run", _remove_current_values
-    ),
+    "current-values-removed": PlantedBug("I3", SupersededEventFinder, "_scan_run", _remove_current_values),
     "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
-    "term-not-raised": PlantedBug(
-        "I5", transfers_module, "next_authority_record", _transfer_under_the_same_term
-    ),
+    "term-not-raised": PlantedBug("I5", transfers_module, "next_authority_record", _transfer_under_the_same_term),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
     "terms-unranked": PlantedBug("I6", FederationState, "rank", _rank_without(term=())),
     "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.EQUAL)),
@@ -336,9 +318,7 @@ PLANTED: dict[str, PlantedBug] = {
     "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _accept_revoked_keys),
     "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
-    "versions-refused": PlantedBug(
-        "I15", receipt_module, "_classify_mismatched_run", _refuse_other_versions
-    ),
+    "versions-refused": PlantedBug("I15", receipt_module, "_classify_mismatched_run", _refuse_other_versions),
     "detours-open": PlantedBug(
         "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
     ),
@@ -349,50 +329,27 @@ PLANTED: dict[str, PlantedBug] = {
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
     "voided-unreported": PlantedBug("I16", VoidedEvents, "add", _always(None)),
     "old-versions-return": PlantedBug("I17", fork_search_module, "compare", _leave_old_versions),
-    "slots-granted-twice": PlantedBug(
-        "I18", Ledger, "free_slots", rollout_bugs.forget_granted_slots
-    ),
+    "slots-granted-twice": PlantedBug("I18", Ledger, "free_slots", rollout_bugs.forget_granted_slots),
     "slots-never-freed": PlantedBug("I19", run_module, "free_written_off", _always(None)),
-    "retired-keep-slots": PlantedBug(
-        "I19", run_module, "free_written_off", rollout_bugs.keep_retired_slots
-    ),
-    "never-repaired": PlantedBug(
-        "I19", rollout_nodes, "choose_revision", rollout_bugs.never_repair
-    ),
-    "empty-canary-skipped": PlantedBug(
-        "I20", rollout_progress, "has_successful_canary", _always(True)
-    ),
+    "retired-keep-slots": PlantedBug("I19", run_module, "free_written_off", rollout_bugs.keep_retired_slots),
+    "never-repaired": PlantedBug("I19", rollout_nodes, "choose_revision", rollout_bugs.never_repair),
+    "empty-canary-skipped": PlantedBug("I20", rollout_progress, "has_successful_canary", _always(True)),
     "completed-without-offline": PlantedBug(
         "I24", rollout_progress, "UNFINISHED", rollout_bugs.complete_without_offline_nodes
     ),
-    "failed-nodes-vanish": PlantedBug(
-        "I25", rollout_nodes, "_STEP_STATES", rollout_bugs.lose_failed_nodes
-    ),
+    "failed-nodes-vanish": PlantedBug("I25", rollout_nodes, "_STEP_STATES", rollout_bugs.lose_failed_nodes),
     "no-way-back-ignored": PlantedBug("I26", guard, "why_version_blocked", _always("")),
     "leftovers-delivered": PlantedBug("I26", guard, "why_values_orphaned", _always("")),
-    "stragglers-forgotten": PlantedBug(
-        "I27", rollout_nodes, "choose_revision", rollout_bugs.forget_stragglers
-    ),
-    "steps-stay-behind": PlantedBug(
-        "I28", membership, "drop_steps", rollout_bugs.leave_steps_behind
-    ),
+    "stragglers-forgotten": PlantedBug("I27", rollout_nodes, "choose_revision", rollout_bugs.forget_stragglers),
+    "steps-stay-behind": PlantedBug("I28", membership, "drop_steps", rollout_bugs.leave_steps_behind),
     "hidden-pinned-early": PlantedBug(
-        "I29",
-        rollout_nodes.RolloutNodes,
-        "_group_into_classes",
-        rollout_bugs.pin_hidden_revisions_early,
+        "I29", rollout_nodes.RolloutNodes, "_group_into_classes", rollout_bugs.pin_hidden_revisions_early
     ),
-    "pauses-ignored": PlantedBug(
-        "I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses
-    ),
-    "enrolled-on-current": PlantedBug(
-        "I34", membership, "pin_stable", rollout_bugs.enroll_on_current
-    ),
+    "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses),
+    "enrolled-on-current": PlantedBug("I34", membership, "pin_stable", rollout_bugs.enroll_on_current),
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
     "finished-runs-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_runs),
-    "waiting-waves-pass": PlantedBug(
-        "I37", rollout_progress, "_hold_for_waiting_nodes", _always(False)
-    ),
+    "waiting-waves-pass": PlantedBug("I37", rollout_progress, "_hold_for_waiting_nodes", _always(False)),
     "stragglers-start-together": PlantedBug(
         "I37", rollout_nodes, "count_open_waves", rollout_bugs.open_all_local_waves
     ),
@@ -404,39 +361,25 @@ PLANTED: dict[str, PlantedBug] = {
     "permits-unchecked": PlantedBug("I38", desired_state_module, "restrict_to_permit", _always({})),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_known_parents", _always(())),
-    "epochs-across-chains": PlantedBug(
-        "I21", node_chains_module, "_group_connected_domains", _link_all_placements
-    ),
-    "nodes-fall-to-winner": PlantedBug(
-        "I21", node_chains_module, "_is_valid_reference", _always(True)
-    ),
+    "epochs-across-chains": PlantedBug("I21", node_chains_module, "_group_connected_domains", _link_all_placements),
+    "nodes-fall-to-winner": PlantedBug("I21", node_chains_module, "_is_valid_reference", _always(True)),
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
     "retired-return": PlantedBug("I22", handshake_module, "close_if_retired", _always(None)),
-    "late-declarations-stay": PlantedBug(
-        "I23", moves_module, "has_pending_work", _stop_copying_at_the_end
-    ),
-    "former-parent-writes-on": PlantedBug(
-        "I23", move_facts_module, "is_after_cutoff", _always(False)
-    ),
+    "late-declarations-stay": PlantedBug("I23", moves_module, "has_pending_work", _stop_copying_at_the_end),
+    "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_after_cutoff", _always(False)),
     "end-not-awaited": PlantedBug("I23", moves_module, "_is_writer_finished", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),
     "recovery-ends-alone": PlantedBug("I30", recovery_module, "_has_caught_up", _catch_up_at_once),
     "decisions-not-copied": PlantedBug("I31", copies_module, "_needs_backup_copy", _always(False)),
     "late-zones-not-retired": PlantedBug("I31", MembershipCopies, "_lost_join", _always(None)),
-    "parent-never-answers": PlantedBug(
-        "I32", recovery_module, "_children_awaiting_target", _always(iter(()))
-    ),
+    "parent-never-answers": PlantedBug("I32", recovery_module, "_children_awaiting_target", _always(iter(()))),
     "copies-in-plaintext": PlantedBug("I33", cipher_module, "AESSIV", _always(_NoCipher())),
     "thief-writes-on": PlantedBug("I40", StreamRestrictions, "limit", _always(None)),
     "theft-not-undone": PlantedBug("I40", ValidityChecker, "_has_invalid_events", _always(False)),
     "thief-follows-node": PlantedBug("I41", placement_module, "_may_copy_late", _always(True)),
-    "thief-reclaims-node": PlantedBug(
-        "I41", node_chains_module, "_has_left_subtree", _always(False)
-    ),
-    "pruned-runs-unverified": PlantedBug(
-        "I41", verification_module, "matches_seal", _trust_pruned_runs
-    ),
+    "thief-reclaims-node": PlantedBug("I41", node_chains_module, "_has_left_subtree", _always(False)),
+    "pruned-runs-unverified": PlantedBug("I41", verification_module, "matches_seal", _trust_pruned_runs),
     "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),

@@ -94,11 +94,7 @@ class Replica:
 
     def _fresh_state(self, known_invalidations: KnownInvalidations | None = None) -> ObservedState:
         return ObservedState(
-            self.controller.name,
-            VERIFIER,
-            ROOT.public_key,
-            self.controller.fleet.history,
-            known_invalidations,
+            self.controller.name, VERIFIER, ROOT.public_key, self.controller.fleet.history, known_invalidations
         )
 
     # Life cycle of the process.
@@ -333,14 +329,7 @@ class Replica:
         controller = self.controller
         signer = controller.signer_for(self.state)
         controller.oldest_signer = controller.signers.index(signer)
-        return Proposal(
-            self.state,
-            self.identity,
-            self.clock,
-            signer,
-            controller.wall_ms(),
-            self.parent_ms(),
-        )
+        return Proposal(self.state, self.identity, self.clock, signer, controller.wall_ms(), self.parent_ms())
 
     def parent_ms(self) -> int | None:
         """Returns the time that the parent tells, if it is linked.
@@ -348,19 +337,10 @@ class Replica:
         A session cannot estimate it here, because time passes faster for sessions.
         """
         number = self.controller.parent
-        linked = any(
-            end.role is PeerRole.PARENT and end.peer_clock_ms() is not None
-            for end in self.endpoints
-        )
-        return (
-            self.controller.fleet.controllers[number].told_ms()
-            if number is not None and linked
-            else None
-        )
+        linked = any(end.role is PeerRole.PARENT and end.peer_clock_ms() is not None for end in self.endpoints)
+        return self.controller.fleet.controllers[number].told_ms() if number is not None and linked else None
 
-    def _reach_log(
-        self, life: int, built: BuiltCommit, known: tuple[FederationState, Origin]
-    ) -> None:
+    def _reach_log(self, life: int, built: BuiltCommit, known: tuple[FederationState, Origin]) -> None:
         """The commit arrives at the log: also if its writer is paused, and half of the time if it has died. `known`
         is what the writer knew, and its origin.
         """
@@ -412,14 +392,8 @@ class Replica:
         before = self.controller.origin(self.state)
         applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
         # A leader that can sign again starts a new leadership term, which begins by reappending.
-        can_reappend = (
-            self.state.reappend_queue.next_offsets(1) and not self.proposal().signing_blocked
-        )
-        if (
-            self.state.validity.needs_rebuild
-            or self.controller.origin(self.state) != before
-            or can_reappend
-        ):
+        can_reappend = self.state.reappend_queue.next_offsets(1) and not self.proposal().signing_blocked
+        if self.state.validity.needs_rebuild or self.controller.origin(self.state) != before or can_reappend:
             for answer, _ in gathered:
                 answer(None, NotLeader())
             self._begin_anew()
@@ -448,9 +422,7 @@ class Replica:
                 continue  # An intruder or a restored controller has used a retired key.
             if reason not in EXPECTED and stream.domain not in SHARED_IDS:
                 forged = stream in self.controller.fleet.history.forged
-                raise InvariantViolated(
-                    "I11" if forged else "I15", f"{self.name} quarantines {stream}: {reason}"
-                )
+                raise InvariantViolated("I11" if forged else "I15", f"{self.name} quarantines {stream}: {reason}")
         duties.perform(self, applied)
         for endpoint in list(self.endpoints):
             endpoint.advanced(tree_changed=applied.authority_changed)

@@ -6,12 +6,7 @@ from functools import partial
 
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
-from federation.storage.retention import (
-    IsExpired,
-    SupersededEventFinder,
-    can_prune_stream,
-    prune_commits,
-)
+from federation.storage.retention import IsExpired, SupersededEventFinder, can_prune_stream, prune_commits
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 
@@ -45,19 +40,10 @@ class Retention:
             first, end = 0, newest
         self.shorten(controller, leader.state, first, end, is_old)
 
-    def shorten(
-        self,
-        controller: Controller,
-        state: FederationState,
-        first: int,
-        end: int,
-        is_old: IsExpired,
-    ) -> None:
+    def shorten(self, controller: Controller, state: FederationState, first: int, end: int, is_old: IsExpired) -> None:
         """Removes what was replaced long ago from the commits from `first` to `end` (exclusive)."""
         log = controller.log
-        superseded = SupersededEventFinder(
-            partial(can_prune_stream, state, controller.domain), is_old
-        )
+        superseded = SupersededEventFinder(partial(can_prune_stream, state, controller.domain), is_old)
         for commit in reversed(log.commits[first:end]):
             superseded.scan(commit)
         if superseded.events:

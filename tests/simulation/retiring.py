@@ -31,9 +31,7 @@ class Retiring:
     def retire(self) -> None:
         """An operator retires a domain at each controller that believes to be the master-of-record of its parent."""
         fleet, world = self._fleet, self._world
-        child = world.chance.choice(
-            fleet.contested if world.happens(0.6) else fleet.controllers[1:]
-        )
+        child = world.chance.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
         for above in self._above(child):
             if above.leader is not None:
                 above.leader.submit(partial(self._write, child), lambda value, error: None)
@@ -66,9 +64,7 @@ class Retiring:
     def _check_link(self, child: Controller) -> None:
         parent = self._above(child)[0]
         offset = _state(parent).retired_at.get(child.domain)
-        if (offset is not None) != (
-            child.is_dismissed and not child.is_linked
-        ) and not child.has_left:
+        if (offset is not None) != (child.is_dismissed and not child.is_linked) and not child.has_left:
             _fail(f"{child.name} is linked: {child.is_linked}; retired with commit: {offset}")
         for data in parent.log.data[offset + 1 :] if offset is not None else ():
             for run in parent.parse(data).runs:

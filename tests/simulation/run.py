@@ -60,11 +60,7 @@ def play(
     fleet = Fleet(world, world.chance.choice(ROLLOUT_TREES) if with_rollouts else parents)
     gc.disable()
     try:
-        _play(
-            fleet,
-            Mix(fleet, draw_kinds(world) if kinds is None else kinds),
-            with_rollouts=with_rollouts,
-        )
+        _play(fleet, Mix(fleet, draw_kinds(world) if kinds is None else kinds), with_rollouts=with_rollouts)
     finally:
         gc.enable()
     fleet.history.figures.events = world.events

@@ -43,9 +43,7 @@ class SimulatedLog:
         if self._is_fenced(token) or built.commit.offset != len(self.commits):
             return False
         if token < self.token:
-            raise InvariantViolated(
-                "I6", f"{self.controller}: a replica fenced at {token} appended under {self.token}"
-            )
+            raise InvariantViolated("I6", f"{self.controller}: a replica fenced at {token} appended under {self.token}")
         self.commits.append(built.commit)
         self.data.append(built.data)
         for run, _ in self.runs_added_by(built.commit):
@@ -57,9 +55,7 @@ class SimulatedLog:
         """Replaces the commits from the offset `first` on by commits that lack old events."""
         end = first + len(commits)
         self.complete += [
-            old
-            for old, new in zip(self.commits[first:end], commits, strict=True)
-            if old.runs != new.runs
+            old for old, new in zip(self.commits[first:end], commits, strict=True) if old.runs != new.runs
         ]
         self.commits[first:end] = commits
         self.data[first:end] = [commit.SerializeToString() for commit in commits]
@@ -83,9 +79,7 @@ class SimulatedLog:
             for event in run.events
         }
 
-    def runs_added_by(
-        self, commit: event_pb2.Commit
-    ) -> list[tuple[event_pb2.Run, event_pb2.Commit]]:
+    def runs_added_by(self, commit: event_pb2.Commit) -> list[tuple[event_pb2.Run, event_pb2.Commit]]:
         """Returns a commit's runs and those that its truncations adopt, each with the commit in which it arrived."""
         return [(run, commit) for run in commit.runs] + [
             (adopted.run, earlier)

@@ -34,9 +34,7 @@ def test_invariants_hold_for_sample_fleets(scenario: str) -> None:
         "restore revocation collision",
     ],
 )
-def test_invariants_hold_for_combined_faults_at_three_levels(
-    kinds: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invariants_hold_for_combined_faults_at_three_levels(kinds: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0)
     for seed in (1013, 1031, 1050):
         play(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
@@ -59,9 +57,7 @@ def test_invariants_hold_for_regression_fleets(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [1181, 1194, 900004])
-def test_invariants_hold_for_regression_disasters(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # These seeds reproduce their histories only with this limit.
     monkeypatch.setattr("tests.simulation.disasters.fleet.MAX_CHILD_EVENTS", 60)
     play_disaster(seed)

@@ -16,9 +16,7 @@ from tests.simulation.world import World
 
 
 @pytest.mark.parametrize("retired", ["d2", "d3"], ids=["source", "successor"])
-def test_retirement_ends_a_move_whose_successor_never_connects(
-    retired: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_retirement_ends_a_move_whose_successor_never_connects(retired: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.moving.CANCELLED", 0)
     fleet = Fleet(world := World(0), (0, 0, 1))
     monkeypatch.setattr(fleet, "may_connect", lambda child: not child.predecessor)

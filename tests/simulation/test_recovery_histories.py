@@ -10,15 +10,7 @@ import pytest
 from controller.features.attention.probes.grants import probe_signing_key
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
-from federation.events.aspects import (
-    AUTHORITY,
-    EXISTENCE,
-    KEY_GRANT,
-    NODE_SPEC,
-    PLACEMENT,
-    POLICY,
-    STREAM_SEALED,
-)
+from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.rules.restrictions import StreamLimit
 from federation.state.name_collisions import collision_key, is_declined
@@ -86,9 +78,7 @@ class Story:
             record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
             if voids_all:
                 del record.streams[:]
-            proposal.write(
-                domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL
-            )
+            proposal.write(domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL)
             grant_key(proposal, child, is_replacement=True)
 
         leader_of(at).submit(decide, lambda *_: None)  # A rebuild can interrupt the reply.
@@ -105,9 +95,7 @@ class Story:
 
         def decide(proposal: Proposal) -> None:
             term = proposal.state.authority.get_term(parent)
-            declare_domain(
-                partial(proposal.write, principal=PRINCIPAL), declaration, term, proposal.wall_ms
-            )
+            declare_domain(partial(proposal.write, principal=PRINCIPAL), declaration, term, proposal.wall_ms)
 
         self.submit(at, decide)
 
@@ -287,9 +275,7 @@ def test_an_empty_log_does_not_sign_in_a_generation_whose_key_it_has_lost() -> N
     incarnation = leader_of(zone).identity.incarnation
     story.disconnect(zone)
     story.roll_back(zone)
-    leader_of(zone).forgot(
-        incarnation
-    )  # The parent's handshake does this, before any event arrives.
+    leader_of(zone).forgot(incarnation)  # The parent's handshake does this, before any event arrives.
     story.wait()
 
     assert leader_of(zone).proposal().signing_blocked
@@ -322,9 +308,7 @@ def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None
     assert leader_of(root).state.blocked
 
     retirement = authority_pb2.Retirement(domain=region.domain, reason="closed")
-    story.submit(
-        root, lambda p: p.write(*retirement_key(region.domain), retirement, principal=PRINCIPAL)
-    )
+    story.submit(root, lambda p: p.write(*retirement_key(region.domain), retirement, principal=PRINCIPAL))
 
     assert NODE in {event.subject for each in list_reports(story.fleet) for event in each.events}
 
@@ -356,20 +340,12 @@ def test_concurrent_values_of_a_moved_node_stay_concurrent_when_they_are_reappen
     story.submit(region, lambda p: p.write(zone.domain, NODE, NODE_SPEC, spec, principal=PRINCIPAL))
     story.reconnect(zone)
     story.back_up(region)
-    story.submit(
-        region, lambda p: p.write(region.domain, "nodes/n2", NODE_SPEC, spec, principal=PRINCIPAL)
-    )
+    story.submit(region, lambda p: p.write(region.domain, "nodes/n2", NODE_SPEC, spec, principal=PRINCIPAL))
     story.disconnect(region, zone)
     story.roll_back(region)
     # The last move's copies supersede those of the first, but not each other.
     for old, new in ((zone, region), (region, zone), (zone, region)):
-        move = partial(
-            move_node,
-            subject=NODE,
-            old_domain=old.domain,
-            new_domain=new.domain,
-            principal=PRINCIPAL,
-        )
+        move = partial(move_node, subject=NODE, old_domain=old.domain, new_domain=new.domain, principal=PRINCIPAL)
         story.submit(region, move)
     story.recover()
 
@@ -429,10 +405,7 @@ def test_a_site_whose_move_is_lost_everywhere_is_rebuilt_only_if_it_asks() -> No
         story.roll_back(story.root, story.region)
 
     advice = "controller.features.attention.probes.grants.format_rebuild_advice"
-    with (
-        mock.patch(advice, return_value=""),
-        pytest.raises(InvariantViolated, match="no attention item"),
-    ):
+    with mock.patch(advice, return_value=""), pytest.raises(InvariantViolated, match="no attention item"):
         story.recover()
     story.recover()
 
@@ -544,9 +517,7 @@ def test_a_domain_that_was_declared_with_a_voided_planned_key_can_be_created_aga
 
 @pytest.mark.parametrize("air_gapped", [(), (1, 2)])
 @pytest.mark.parametrize("claim", ["parent", "parent at the zone", "controller", "record"])
-def test_an_invented_id_collision_ends_with_the_replacement(
-    claim: str, air_gapped: tuple[int, ...]
-) -> None:
+def test_an_invented_id_collision_ends_with_the_replacement(claim: str, air_gapped: tuple[int, ...]) -> None:
     story = Story(*air_gapped)
     root, region, zone = story.fleet.controllers
     story.declare(zone, "rack", zone.domain)
@@ -610,9 +581,7 @@ def test_a_childs_pruned_history_arrives_after_the_recovery(air_gapped: tuple[in
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
-def test_a_key_grant_behind_a_lost_transfer_needs_the_transfer_and_no_further_key(
-    is_revoked: bool,
-) -> None:
+def test_a_key_grant_behind_a_lost_transfer_needs_the_transfer_and_no_further_key(is_revoked: bool) -> None:
     story = Story()
     root, region, zone = story.fleet.controllers
 

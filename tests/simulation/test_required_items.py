@@ -40,9 +40,7 @@ def test_a_zone_rejoins_only_if_an_item_reports_its_unverifiable_grant(is_air_ga
     with mock.patch.object(administrator, "join") as join:
         with pytest.raises(InvariantViolated, match="no attention item"):
             administrator.rejoin(zone)
-        with mock.patch.object(
-            type(leader_of(fleet.victim).state.keys), "is_revoked", return_value=True
-        ):
+        with mock.patch.object(type(leader_of(fleet.victim).state.keys), "is_revoked", return_value=True):
             with (
                 mock.patch(f"{PROBES}.grants.Condition", return_value=mock.Mock(message="")),
                 pytest.raises(InvariantViolated, match="no attention item"),

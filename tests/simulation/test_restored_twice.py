@@ -63,9 +63,7 @@ def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
     """Returns the events that the root knows as dropped."""
     assert fleet.root.leader is not None
     [record] = [
-        siblings[0].body()
-        for key, siblings in fleet.root.leader.state.table.items()
-        if key.aspect == "dropped_events"
+        siblings[0].body() for key, siblings in fleet.root.leader.state.table.items() if key.aspect == "dropped_events"
     ]
     return [(each.subject, each.aspect) for each in record.events]
 

@@ -23,12 +23,8 @@ def test_recovery_mode_outlasts_a_second_revocation() -> None:
     come_to_rest(fleet.world, fleet)
 
     def revoke(proposal: Proposal) -> None:
-        body = decide_revocation(
-            proposal.state, region.name, region.domain, "stolen", is_recovering=False
-        )
-        proposal.write(
-            region.domain, f"controllers/{region.name}", STREAM_SEALED, body, principal=PRINCIPAL
-        )
+        body = decide_revocation(proposal.state, region.name, region.domain, "stolen", is_recovering=False)
+        proposal.write(region.domain, f"controllers/{region.name}", STREAM_SEALED, body, principal=PRINCIPAL)
 
     def run(command: Decide) -> None:
         leader_of(root).submit(command, lambda *_: None)

@@ -42,9 +42,7 @@ from tests.simulation.world import World
 #: The first two zones are their own master-of-record. The root is that of the third.
 A, B, C = "d1", "d2", "d3"
 
-SIP, TRIAL, DEFAULTS, RENAMED = (
-    Policy(ROOT, each) for each in ("sip", "trial", "defaults", "voice")
-)
+SIP, TRIAL, DEFAULTS, RENAMED = (Policy(ROOT, each) for each in ("sip", "trial", "defaults", "voice"))
 SITE = Policy(C, "site")
 
 
@@ -61,11 +59,7 @@ class Story(Rollouts):
         Faults(fleet).heal()
         self.settle()
         self.users.correct_drift()
-        self.a, self.b, self.c = (
-            self.users.add_node(A, CANARY),
-            self.users.add_node(B),
-            self.users.add_node(C),
-        )
+        self.a, self.b, self.c = (self.users.add_node(A, CANARY), self.users.add_node(B), self.users.add_node(C))
         self.settle()
 
     def roll_out(self, policy: Policy, changes: Changes, **settings: Any) -> None:
@@ -149,12 +143,7 @@ def test_an_unavailable_canary_wave_gains_only_one_node(story: Story) -> None:
     story.roll_out(TRIAL, {"sip.version": CRASHES})
     story.reconnect()
     assert story.running() == [1, 1, CRASHES]
-    assert [
-        count_nodes([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves
-    ] == [
-        1,
-        2,
-    ]
+    assert [count_nodes([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves] == [1, 2]
 
 
 def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: Story) -> None:
@@ -307,10 +296,7 @@ def test_blocked_downgrade_does_not_block_another_component(story: Story) -> Non
     story.roll_out(SIP, {"sip.version": 1, "db.version": 2})
     story.users.override(story.b, {"db.version": 3})
     story.settle()
-    assert (story.running(), story.running(component="db")) == (
-        [IRREVERSIBLE_REASON] * 3,
-        [2, 3, 2],
-    )
+    assert (story.running(), story.running(component="db")) == ([IRREVERSIBLE_REASON] * 3, [2, 3, 2])
 
 
 def test_an_edit_during_a_rollout_restarts_an_updated_node_once(story: Story) -> None:
@@ -359,9 +345,7 @@ def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None
     assert restarts(story.a) == [1, 2, 3]
 
 
-def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(
-    story: Story,
-) -> None:
+def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(story: Story) -> None:
     """A node's last report shows that a revert changes nothing, although the node is installing another version."""
     story.borrow_canaries(SIP)
     story.a.set_online(False)
@@ -457,11 +441,7 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     story.users.strategies[SITE.name].soak_time.FromSeconds(5)
     story.users.edit(SITE, {"sip.version": 2})
     root = story.replica().state
-    story.run_until(
-        lambda: count_nodes(
-            read_run_record(root, DomainRun(C, C, SITE.subject), C).waves, "soaking"
-        )
-    )
+    story.run_until(lambda: count_nodes(read_run_record(root, DomainRun(C, C, SITE.subject), C).waves, "soaking"))
     story.partition(C)
     story.settle()
     assert story.history(SITE).stable is None
@@ -469,9 +449,7 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     AtRest(story).check_finished()
 
 
-def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rollback(
-    story: Story,
-) -> None:
+def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rollback(story: Story) -> None:
     story.users.require_approval(B)
     story.roll_out(SIP, {"sip.version": 2})
     story.roll_out(SIP, {"sip.version": CRASHES})
@@ -482,9 +460,7 @@ def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rol
     AtRest(story).check()
 
 
-def test_repair_by_another_policy_redelivers_the_rolled_back_components(
-    story: Story,
-) -> None:
+def test_repair_by_another_policy_redelivers_the_rolled_back_components(story: Story) -> None:
     """Only the policy of a failed step delivers its other components again."""
     story.roll_out(SIP, {"sip.version": 2, "db.version": CRASHES})
     assert story.running() == [1, 1, 1]

@@ -70,9 +70,7 @@ class World:
     def _note(self) -> None:
         self.events += 1
         if self.events > self._max_events:
-            raise InvariantViolated(
-                "I15", f"the fleet is not quiet after {self._max_events} events"
-            )
+            raise InvariantViolated("I15", f"the fleet is not quiet after {self._max_events} events")
 
     def between(self, low: int, high: int) -> int:
         """Returns a random whole number from `low` to `high`, including both."""

@@ -161,9 +161,7 @@ class Year:
                     f"{self._sizes[controller.name]} after the first quarter",
                 )
 
-    def _is_old(
-        self, stream: StreamId, event: event_pb2.Event, aspect: Aspect, time_ms: int
-    ) -> bool:
+    def _is_old(self, stream: StreamId, event: event_pb2.Event, aspect: Aspect, time_ms: int) -> bool:
         is_report = stream.lane is Lane.TELEMETRY or aspect in REPORTED_ASPECTS
         days = REPORTS_DAYS if is_report else STATE_DAYS
         return time_ms < self._world.wall_ms - days * DAY_MS
@@ -202,11 +200,7 @@ def size_of(state: FederationState) -> int:
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:
         each = left.pop()
-        if (
-            id(each) in seen
-            or isinstance(each, StreamIndex)
-            or (isinstance(each, deque) and each.maxlen)
-        ):
+        if id(each) in seen or isinstance(each, StreamIndex) or (isinstance(each, deque) and each.maxlen):
             continue
         seen.add(id(each))
         if isinstance(each, Mapping):

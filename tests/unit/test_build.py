@@ -68,8 +68,7 @@ def test_lock_file_pins_every_dependency_by_hash_and_contains_no_hosts() -> None
 
 def test_the_main_distribution_has_the_version_and_dependencies_of_the_client() -> None:
     main, client = (
-        tomllib.loads((directory / "pyproject.toml").read_text())["project"]
-        for directory in (ROOT, ROOT / "client")
+        tomllib.loads((directory / "pyproject.toml").read_text())["project"] for directory in (ROOT, ROOT / "client")
     )
     assert client["version"] == main["version"]
     assert set(client["dependencies"]) <= set(main["dependencies"])
@@ -89,10 +88,7 @@ def test_generated_packages_are_importable(tmp_path: Path) -> None:
     write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
     write_proto(tmp_path, "souverix/etcdrpc/b.proto", "Second")
     assert hatch_build.generate(tmp_path) == 2
-    made = {
-        str(path.relative_to(tmp_path / "souverix"))
-        for path in tmp_path.glob("souverix/agent/**/*.py*")
-    }
+    made = {str(path.relative_to(tmp_path / "souverix")) for path in tmp_path.glob("souverix/agent/**/*.py*")}
     assert made == {
         "agent/__init__.py",
         "agent/v1/__init__.py",
@@ -103,9 +99,7 @@ def test_generated_packages_are_importable(tmp_path: Path) -> None:
     assert tmp_path.joinpath("souverix", "etcdrpc", "b_pb2.py").exists()
 
 
-def test_generation_removes_only_modules_whose_proto_was_deleted(
-    tmp_path: Path,
-) -> None:
+def test_generation_removes_only_modules_whose_proto_was_deleted(tmp_path: Path) -> None:
     write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
     write_proto(tmp_path, "souverix/internal/v1/b.proto", "Second")
     hatch_build.generate(tmp_path)

@@ -89,9 +89,7 @@ def by_link(parent: Controller, child: Controller) -> FederationState:
     return observer.state
 
 
-def by_bundles(
-    parent: Controller, child: Controller, chance: random.Random, directory: Path
-) -> FederationState:
+def by_bundles(parent: Controller, child: Controller, chance: random.Random, directory: Path) -> FederationState:
     """The parent exports some times in the course of its history, the last time at its end; nothing is acknowledged
     but what an earlier file in the same hands held.
     """
@@ -116,11 +114,7 @@ def by_bundles(
 
 
 def selected(
-    parent: Controller,
-    state: FederationState,
-    scope: LinkScope,
-    held: dict[StreamId, int],
-    chance: random.Random,
+    parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], chance: random.Random
 ) -> list[event_pb2.Run]:
     selection = BundleSelection(state, scope.is_sent, held)
     runs: list[event_pb2.Run] = []
@@ -155,9 +149,7 @@ def taken_in(data: bytes, observer: Observer) -> bool:
     """Takes a file in, unless something before it is missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
-    policy_statuses = [
-        follower.classify(run) for content in reader.contents() for run in content.runs
-    ]
+    policy_statuses = [follower.classify(run) for content in reader.contents() for run in content.runs]
     assert set(policy_statuses) <= {RunStatus.NEW, RunStatus.APPLIED, RunStatus.GAP}
     if RunStatus.GAP in policy_statuses:
         return False
@@ -176,10 +168,7 @@ def left_behind(state: FederationState) -> dict[str, Any]:
         },
         "subjects": {
             (domain, subject): compute_resource_etag(
-                state,
-                get_siblings_by_key(
-                    state, domain, subject, sorted(state.table.peek(domain, subject))
-                ),
+                state, get_siblings_by_key(state, domain, subject, sorted(state.table.peek(domain, subject)))
             )
             for domain, subject in state.table.iter_all_subjects()
         },
@@ -212,21 +201,14 @@ def play_append_only(seed: int, monkeypatch: pytest.MonkeyPatch) -> Fleet:
 
 
 @seeds(5, thorough=20)
-def test_bundles_and_links_produce_the_same_state(
-    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_bundles_and_links_produce_the_same_state(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert compared(play_append_only(seed, monkeypatch), random.Random(seed), tmp_path)
 
 
 @pytest.mark.parametrize(
     ("name", "wrong"),
     [
-        (
-            "runs",
-            lambda original: (
-                lambda self: [run for run in original(self) if int(run.stream.lane) != Lane.STATE]
-            ),
-        ),
+        ("runs", lambda original: lambda self: [run for run in original(self) if int(run.stream.lane) != Lane.STATE]),
         ("_end_offset", None),
     ],
     ids=["a lane is omitted", "the end of the log is omitted"],

@@ -18,13 +18,7 @@ DAY_S = 86_400
 
 def readings_s() -> list[float]:
     loop_s = asyncio.get_running_loop().time()
-    return [
-        loop_s,
-        time.monotonic(),
-        boot_clock_ms() / 1e3,
-        wall_clock_ms() / 1e3,
-        utc_now().timestamp(),
-    ]
+    return [loop_s, time.monotonic(), boot_clock_ms() / 1e3, wall_clock_ms() / 1e3, utc_now().timestamp()]
 
 
 async def test_all_clocks_advance_together(clock: Clock) -> None:
@@ -49,9 +43,7 @@ async def test_idle_waits_for_threads_and_not_for_timers(clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("runs_in_real_time", [False, True])
-async def test_work_started_by_a_timer_finishes_before_the_next_timer_fires(
-    runs_in_real_time: bool,
-) -> None:
+async def test_work_started_by_a_timer_finishes_before_the_next_timer_fires(runs_in_real_time: bool) -> None:
     done = list[int]()
 
     async def daily() -> None:

@@ -24,11 +24,7 @@ PRE_RELEASE = "pre-release build .* nothing was changed.* move the directory awa
 def snapshot(directory: Path) -> dict[Path, tuple[int, int, bytes]]:
     """Returns the mode, modification time and content of a directory and of everything in it."""
     return {
-        path: (
-            path.stat().st_mode,
-            path.stat().st_mtime_ns,
-            path.read_bytes() if path.is_file() else b"",
-        )
+        path: (path.stat().st_mode, path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"")
         for path in (directory, *directory.rglob("*"))
     }
 
@@ -61,9 +57,7 @@ def config_file(data_dir: Path) -> Path:
 
 
 @pytest.mark.parametrize("entry", ["log.sqlite", "etcd", "witness.json", "store.sqlite"])
-async def test_controller_rejects_a_pre_release_directory(
-    data_dir: Path, config_file: Path, entry: str
-) -> None:
+async def test_controller_rejects_a_pre_release_directory(data_dir: Path, config_file: Path, entry: str) -> None:
     (data_dir / entry).write_bytes(b"old")
     before, config = snapshot(data_dir), load_config(config_file)
     with pytest.raises(ConfigError, match=PRE_RELEASE):
@@ -98,9 +92,7 @@ async def test_a_controller_starts_with_only_its_keys_and_reopens_its_own_data(
 
 
 @pytest.mark.parametrize("open_state", [StateDir.open, open_read_only])
-@pytest.mark.parametrize(
-    ("version", "message"), [(None, PRE_RELEASE), ("99", "has format 99, but")]
-)
+@pytest.mark.parametrize(("version", "message"), [(None, PRE_RELEASE), ("99", "has format 99, but")])
 def test_agents_and_relays_reject_an_unsupported_format(
     data_dir: Path, open_state: Callable[[Path], object], version: str | None, message: str
 ) -> None:

@@ -33,9 +33,7 @@ def test_a_reason_without_an_explanation_fails_the_build(monkeypatch: pytest.Mon
         errors.page()
 
 
-def test_explanation_for_an_unknown_log_message_fails_the_build(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_explanation_for_an_unknown_log_message_fails_the_build(monkeypatch: pytest.MonkeyPatch) -> None:
     advice = {"Controller": {"no such line": "do nothing"}}
     monkeypatch.setattr(log_lines, "explanations", lambda _: advice)
     with pytest.raises(ValueError, match="no such line"):
@@ -52,10 +50,7 @@ def test_every_guide_is_in_the_navigation() -> None:
 
 def test_referenced_modules_exist() -> None:
     folders = ("client", "controller", "federation", "souverix", "tests", "tools")
-    paths = [
-        *ROOT.glob("*.py"),
-        *(path for name in folders for path in (ROOT / name).rglob("*.py")),
-    ]
+    paths = [*ROOT.glob("*.py"), *(path for name in folders for path in (ROOT / name).rglob("*.py"))]
     existing = "".join(f"{path}\n" for path in paths)
     named = {name for page in GUIDES for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     assert not {name for name in named if f"/{name}\n" not in existing}
@@ -79,12 +74,7 @@ def test_every_required_ui_element_names_an_existing_browser_test() -> None:
 def shell_lines(page: Path) -> list[str]:
     """Command lines of the page's shell sessions, continued ones joined, prompts and comments dropped."""
     fences = re.findall(r"^ *```(\w+)\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE)
-    lines = [
-        line
-        for language, text in fences
-        if language in SHELL
-        for line in text.replace("\\\n", " ").splitlines()
-    ]
+    lines = [line for language, text in fences if language in SHELL for line in text.replace("\\\n", " ").splitlines()]
     return [line.strip().removeprefix("$ ") for line in lines]
 
 

@@ -68,9 +68,7 @@ def unnamed_errors(module: ast.Module, bases: Mapping[str, str]) -> Iterator[tup
         docstring = ast.get_docstring(function) or ""
         for name in sorted(set(raised(function, factories)) - PROGRAMMING_ERRORS):
             is_class = name[0].isupper() and name != "Exception"
-            if not (
-                is_named(name, docstring, bases) if is_class else "raises" in docstring.lower()
-            ):
+            if not (is_named(name, docstring, bases) if is_class else "raises" in docstring.lower()):
                 yield function, name
 
 
@@ -84,9 +82,7 @@ def sources() -> dict[Path, str]:
 
 def test_documented_exceptions_exist(sources: dict[Path, str]) -> None:
     """A renamed error must be renamed in docstrings, too."""
-    declarations = re.findall(
-        r"^ *(?:class|except|from|import|raise) .*", "\n".join(sources.values()), re.MULTILINE
-    )
+    declarations = re.findall(r"^ *(?:class|except|from|import|raise) .*", "\n".join(sources.values()), re.MULTILINE)
     known = {*dir(builtins), *re.findall(r"\w+", " ".join(declarations))}
     unknown = [
         f"{path}: {name}"

@@ -44,16 +44,10 @@ def graph() -> grimp.ImportGraph:
 
 
 @pytest.mark.parametrize("environment", ENVIRONMENTS.values(), ids=ENVIRONMENTS)
-def test_environment_contains_all_imported_libraries(
-    graph: grimp.ImportGraph, environment: dict[str, Any]
-) -> None:
+def test_environment_contains_all_imported_libraries(graph: grimp.ImportGraph, environment: dict[str, Any]) -> None:
     scripts = PROJECT["project"]["scripts"]
     programs = {package_of(scripts[program]) for program in environment["programs"]}
-    modules = {
-        module
-        for program in programs
-        for module in graph.find_upstream_modules(program, as_package=True)
-    }
+    modules = {module for program in programs for module in graph.find_upstream_modules(program, as_package=True)}
     if "souverix.templates.rendering" in modules:  # it starts this one as a process
         modules |= graph.find_upstream_modules("souverix.templates.sandbox")
     if "souverix.pkcs11.process" in modules:  # likewise

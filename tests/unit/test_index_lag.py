@@ -29,9 +29,7 @@ POLICY = f"domains/{ROOT}/policies/p1"
 
 #: `ListNodeVulnerabilities` is never behind, because it refreshes the only row that it reads.
 METHODS = [
-    name
-    for name, inputs in READ_INPUTS.items()
-    if inputs.node_index and not name.endswith("/ListNodeVulnerabilities")
+    name for name, inputs in READ_INPUTS.items() if inputs.node_index and not name.endswith("/ListNodeVulnerabilities")
 ]
 
 #: The request fields of the methods that need any.
@@ -44,10 +42,7 @@ REQUEST_FIELDS: dict[str, dict[str, Any]] = {
     "GetDomain": {"name": f"domains/{ROOT}", "view": "DOMAIN_VIEW_SUMMARY"},
     "ListDomains": {"view": "DOMAIN_VIEW_SUMMARY"},
     "ListEvents": {"filter": "id = n1"},
-    "PreviewJob": {
-        "name": f"domains/{ROOT}/jobs/j1",
-        "spec": {"action": {"restart": {"component": "app"}}},
-    },
+    "PreviewJob": {"name": f"domains/{ROOT}/jobs/j1", "spec": {"action": {"restart": {"component": "app"}}}},
     "PreviewPolicy": {"name": POLICY, "spec": {"version": "v2"}},
 }
 
@@ -142,9 +137,7 @@ async def test_summary_watch_warns_each_time_the_index_falls_behind(root: Contro
                 await anext(reply async for reply in replies if reply.read_model.pending_node_count)
             assert "changes to 1 node are not included yet" in notes.pop()
             caught_up = await anext(
-                reply
-                async for reply in replies
-                if reply.changed.summary.subtree_node_count == node_count
+                reply async for reply in replies if reply.changed.summary.subtree_node_count == node_count
             )
             assert not caught_up.read_model.pending_node_count
             assert not notes

@@ -48,9 +48,7 @@ class Controller:
     def __init__(self, domain: str, signer: Ed25519Signer) -> None:
         self.identity = Identity(f"{domain}-control", domain, "1")
         self.signer = signer
-        self.state = FederationState(
-            self.identity.controller, Ed25519Verifier(), ROOT_KEY.public_key
-        )
+        self.state = FederationState(self.identity.controller, Ed25519Verifier(), ROOT_KEY.public_key)
         self.clock = HybridClock()
         self.commits: list[tuple[event_pb2.Commit, bytes]] = []
 
@@ -163,9 +161,7 @@ def worked_example() -> dict[str, str]:
         "conflict ID": due.conflict_id,
         "conflicting writes": record_siblings(zone, due),
         **describe("restored", restored),
-        "restored: resolves": ", ".join(
-            f"{d.origin.controller}:{d.sequence}" for d in restored.resolves
-        ),
+        "restored: resolves": ", ".join(f"{d.origin.controller}:{d.sequence}" for d in restored.resolves),
     }
 
 

@@ -54,9 +54,7 @@ def test_every_single_valued_option_rejects_a_second_value(program: str) -> None
 
 def test_named_values_reject_a_repeated_name() -> None:
     arguments = ["--label", "rack=1", "--label", "rack=2"]
-    assert "rack is specified more than once" in parse_error(
-        PROGRAMS["souverix-fleetsim"], arguments
-    )
+    assert "rack is specified more than once" in parse_error(PROGRAMS["souverix-fleetsim"], arguments)
 
 
 def test_none_cannot_be_combined_with_other_values() -> None:

@@ -17,9 +17,7 @@ from souverix.node.storage.statedir import StateDir
 ROOT = Path(__file__).resolve().parents[2]
 
 #: Python with a module, a command or standard input as its first argument: in a list of arguments, or in a shell.
-UNSAFE_START = re.compile(
-    r'sys\.executable,\s*(\*\()?"-[mc]"|^[^#`\n]*python3? -[mc]? ', re.MULTILINE
-)
+UNSAFE_START = re.compile(r'sys\.executable,\s*(\*\()?"-[mc]"|^[^#`\n]*python3? -[mc]? ', re.MULTILINE)
 
 #: What is installed on hosts, or starts such programs.
 SHIPPED = ("controller", "souverix", "deploy", "tools/lab", "tools/tour")

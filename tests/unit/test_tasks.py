@@ -53,10 +53,7 @@ REVIEWED = {
     "souverix/payloads/deltas.py": (1, AWAITED),
     "souverix/tasks.py": (2, "implements supervision"),
     "souverix/telemetry/buffer.py": (1, "the thread logs and retries"),
-    "souverix/telemetry/exporting.py": (
-        1,
-        "the HTTP server reports a failed request and continues",
-    ),
+    "souverix/telemetry/exporting.py": (1, "the HTTP server reports a failed request and continues"),
     "souverix/tpm/device.py": (1, AWAITED),
 }
 
@@ -76,9 +73,7 @@ async def fail() -> None:
     raise ValueError("broken")
 
 
-async def test_a_failure_is_logged_with_its_traceback_and_handled(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_a_failure_is_logged_with_its_traceback_and_handled(caplog: pytest.LogCaptureFixture) -> None:
     failures: list[Exception] = []
     task = spawn(fail(), on_failure=failures.append)
     await asyncio.wait([task])

@@ -28,9 +28,7 @@ IMPORT_OF_A_TEST = re.compile(r"^\s*(from tests\b.*\btest_|import tests\b.*\btes
 
 def sleeps(node: ast.AST) -> Iterator[int]:
     """Yields the lines of sleeps. A pause in a `while` loop is none, nor is `sleep(0)`, which lets other tasks run."""
-    if isinstance(node, ast.Call) and re.fullmatch(
-        r"(asyncio\.|time\.)?sleep", ast.unparse(node.func)
-    ):
+    if isinstance(node, ast.Call) and re.fullmatch(r"(asyncio\.|time\.)?sleep", ast.unparse(node.func)):
         if ast.unparse(node.args[0]) != "0":
             yield node.lineno
     elif not isinstance(node, ast.While):

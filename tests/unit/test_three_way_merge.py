@@ -13,9 +13,7 @@ from souverix.three_way_merge import Document, Path, merge_documents
 
 KEYS = st.sampled_from("abc")
 VALUES = st.recursive(
-    st.sampled_from([None, True, 1, "x", [1], [True]]),
-    lambda inner: st.dictionaries(KEYS, inner),
-    max_leaves=4,
+    st.sampled_from([None, True, 1, "x", [1], [True]]), lambda inner: st.dictionaries(KEYS, inner), max_leaves=4
 )
 DOCUMENTS = st.dictionaries(KEYS, VALUES)
 
@@ -27,9 +25,7 @@ def leaves(value: Any, path: Path = ()) -> dict[Path, str]:
 
 
 @given(DOCUMENTS, DOCUMENTS, DOCUMENTS)
-def test_merge_applies_exactly_the_nonoverlapping_changes(
-    base: Document, ours: Document, theirs: Document
-) -> None:
+def test_merge_applies_exactly_the_nonoverlapping_changes(base: Document, ours: Document, theirs: Document) -> None:
     old, our, their = map(leaves, (base, ours, theirs))
     document, overlaps = merge_documents(base, ours, theirs)
     merged = leaves(document)
@@ -42,9 +38,7 @@ def test_merge_applies_exactly_the_nonoverlapping_changes(
 
 
 @given(DOCUMENTS, DOCUMENTS, st.sets(KEYS))
-def test_an_edit_split_between_two_sides_is_reassembled(
-    base: Document, edited: Document, our_keys: set[str]
-) -> None:
+def test_an_edit_split_between_two_sides_is_reassembled(base: Document, edited: Document, our_keys: set[str]) -> None:
     def side(keys: set[str]) -> Document:
         kept = {key: base[key] for key in base.keys() - keys}
         return {"config": kept | {key: edited[key] for key in edited.keys() & keys}}

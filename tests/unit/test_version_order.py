@@ -36,8 +36,7 @@ RHCOS_HISTORY = (
 
 #: The example in Semantic Versioning 2.0.0, section 11.
 SEMVER_HISTORY = tuple(
-    f"1.0.0{suffix}"
-    for suffix in ("-alpha", "-alpha.1", "-alpha.beta", "-beta", "-beta.2", "-beta.11", "-rc.1", "")
+    f"1.0.0{suffix}" for suffix in ("-alpha", "-alpha.1", "-alpha.beta", "-beta", "-beta.2", "-beta.11", "-rc.1", "")
 )
 
 # Few distinct numbers, so that the suffix often decides.
@@ -47,9 +46,7 @@ mixed_versions = st.tuples(
     st.sampled_from(("", "+build.5", "+deb12u2")),
 ).map("".join) | st.sampled_from((*RHCOS_HISTORY, "v1.9", "sip-1.9-rc.1"))
 
-debian_versions = st.from_regex(
-    r"1:1\.1([a+~][a019+~.]{0,3})?(-[a019+~.]{0,3}[a019])?", fullmatch=True
-)
+debian_versions = st.from_regex(r"1:1\.1([a+~][a019+~.]{0,3})?(-[a019+~.]{0,3}[a019])?", fullmatch=True)
 
 
 def matches(version: str, comparator: str, operand: str) -> bool:
@@ -72,9 +69,7 @@ def test_irreversible_release_allows_the_next_rhcos_release() -> None:
 
 
 @pytest.mark.parametrize("updates", [[], [(RHCOS_4_18, RHCOS_4_19)]])
-def test_irreversible_release_blocks_the_return_to_the_previous_rhcos_release(
-    updates: list[tuple[str, str]],
-) -> None:
+def test_irreversible_release_blocks_the_return_to_the_previous_rhcos_release(updates: list[tuple[str, str]]) -> None:
     assert explain_irreversible(RHCOS_4_19, RHCOS_4_18, {RHCOS_4_19: "migrates data"}, updates)
 
 

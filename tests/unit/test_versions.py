@@ -6,12 +6,7 @@ from hypothesis import strategies as st
 
 from souverix.v1 import drift_pb2
 from souverix.version_order import read_version
-from souverix.versions import (
-    explain_irreversible,
-    get_version_difference,
-    is_downgrade,
-    is_order_ambiguous,
-)
+from souverix.versions import explain_irreversible, get_version_difference, is_downgrade, is_order_ambiguous
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
@@ -98,9 +93,7 @@ def test_arbitrary_strings_can_be_compared(one: str, other: str) -> None:
 
 
 @given(numbers, numbers, numbers, numbers, numbers, numbers)
-def test_version_comparison_is_antisymmetric(
-    a: int, b: int, c: int, d: int, e: int, f: int
-) -> None:
+def test_version_comparison_is_antisymmetric(a: int, b: int, c: int, d: int, e: int, f: int) -> None:
     one, other = (
         get_version_difference(f"{a}.{b}.{c}", f"{d}.{e}.{f}"),
         get_version_difference(f"{d}.{e}.{f}", f"{a}.{b}.{c}"),

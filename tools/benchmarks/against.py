@@ -59,9 +59,7 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     unknown = set(options.name) - set(benchmarks.BENCHMARKS)
     if unknown or options.pairs < 1:
-        parser.error(
-            f"unknown: {', '.join(sorted(unknown))}" if unknown else "--pairs is at least 1"
-        )
+        parser.error(f"unknown: {', '.join(sorted(unknown))}" if unknown else "--pairs is at least 1")
     with tempfile.TemporaryDirectory(prefix="souverix-against-") as path:
         earlier = Path(path) / "build"
         say(f"{options.commit}: is built")
@@ -91,11 +89,7 @@ def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
         "before": [rounded(run.value) for run in before],
         "ratio": spread([a.value / b.value for a, b in zip(now, before, strict=True) if b.value]),
         "controllers_cpu_ratio": spread(
-            [
-                a.controllers_cpu_s / b.controllers_cpu_s
-                for a, b in zip(now, before, strict=True)
-                if b.controllers_cpu_s
-            ]
+            [a.controllers_cpu_s / b.controllers_cpu_s for a, b in zip(now, before, strict=True) if b.controllers_cpu_s]
         ),
         "figures": {
             figure: {"now": _median(now, figure), "before": _median(before, figure)}
@@ -124,10 +118,7 @@ def run(name: str, build: Path) -> Run:
     package = "tools.benchmarks" if (build / "tools").is_dir() else "benchmarks"
     command = [str(build / ".venv" / "bin" / "python"), "-P", "-m", package, name]
     cpu_s: dict[int, float] = {}
-    with (
-        tempfile.TemporaryFile("w+") as output,
-        subprocess.Popen(command, cwd=build, stdout=output) as process,
-    ):
+    with tempfile.TemporaryFile("w+") as output, subprocess.Popen(command, cwd=build, stdout=output) as process:
         while process.poll() is None:
             cpu_s |= controllers_cpu_s(build)
             time.sleep(LOOK_S)

@@ -54,9 +54,7 @@ def run() -> dict[str, Any]:
     that updates a component.
     """
     # Compiles the modules if necessary: a process that did this keeps some of the memory.
-    subprocess.run(
-        [sys.executable, "-P", "-m", "souverix.node.main", "--version"], stdout=sys.stderr
-    )
+    subprocess.run([sys.executable, "-P", "-m", "souverix.node.main", "--version"], stdout=sys.stderr)
     with (
         tempfile.TemporaryDirectory(prefix="souverix-agent-") as path,
         BenchmarkFederation(
@@ -71,16 +69,11 @@ def run() -> dict[str, Any]:
 async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
     async with AsyncExitStack() as stack:
         targets = [address.split(":") for address in (bare, *[federation.server(ZONE)] * RUNS)]
-        links = [
-            await stack.enter_async_context(TcpProxy(host, int(port))) for host, port in targets
-        ]
+        links = [await stack.enter_async_context(TcpProxy(host, int(port))) for host, port in targets]
         module = [sys.executable, "-P", "-m", "tools.benchmarks.idle_stream"]
-        client = federation.start_program(
-            "bare", [*module, links[0].endpoint, ANSWER, str(HEARTBEAT_S)]
-        )
+        client = federation.start_program("bare", [*module, links[0].endpoint, ANSWER, str(HEARTBEAT_S)])
         agents = [
-            federation.start_agent(ZONE, f"n{number}", server=link.endpoint)
-            for number, link in enumerate(links[1:])
+            federation.start_agent(ZONE, f"n{number}", server=link.endpoint) for number, link in enumerate(links[1:])
         ]
         updates = _start_updates(federation)
         say(f"agent: {RUNS} agents settle for {SETTLE_S:g} s, and are measured for {MEASURED_S:g}")
@@ -89,8 +82,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
         await asyncio.sleep(MEASURED_S)
         after = [_traffic_bytes(link) for link in links]
         bare_daily, *daily = (
-            (end - begin) * DAY_S / MEASURED_S / 1e6
-            for begin, end in zip(before, after, strict=True)
+            (end - begin) * DAY_S / MEASURED_S / 1e6 for begin, end in zip(before, after, strict=True)
         )
         return report(
             "agent",

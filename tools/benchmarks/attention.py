@@ -28,9 +28,7 @@ ASK_S = 0.25
 #: The nodes that get an item for their drift.
 DRIFTING = "drift.state = DRIFTING AND phase = ACTIVE"
 
-_DRIFT_ITEMS = attention_pb2.ListAttentionItemsRequest(
-    kinds=[attention_pb2.ATTENTION_KIND_NODE_DRIFT], page_size=1000
-)
+_DRIFT_ITEMS = attention_pb2.ListAttentionItemsRequest(kinds=[attention_pb2.ATTENTION_KIND_NODE_DRIFT], page_size=1000)
 
 
 def run(nodes: int = NODES) -> dict[str, Any]:
@@ -45,9 +43,7 @@ def run(nodes: int = NODES) -> dict[str, Any]:
         spec = policy_pb2.PolicySpec(version="v1", enforced=True)
         spec.components["gateway"].target_version = "1.5.9"
         began_s, before_cpu_s = time.monotonic(), cpu_s(controller)
-        deployment.call(
-            DOMAIN, policy_pb2.CreatePolicyRequest(domain=DOMAIN, policy_id="release", spec=spec)
-        )
+        deployment.call(DOMAIN, policy_pb2.CreatePolicyRequest(domain=DOMAIN, policy_id="release", spec=spec))
         while (drifting := count_nodes(deployment, DRIFTING)) == before:
             time.sleep(ASK_S)
         lists_s = time.monotonic() - began_s

@@ -23,9 +23,7 @@ ANSWER = f"/{SERVICE}/Answer"
 def bare_server() -> Iterator[str]:
     """Runs a bare server and returns its address."""
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "tools.benchmarks.bare_streams"],
-        stdout=subprocess.PIPE,
-        text=True,
+        [sys.executable, "-P", "-m", "tools.benchmarks.bare_streams"], stdout=subprocess.PIPE, text=True
     )
     try:
         if process.stdout is None:
@@ -46,14 +44,7 @@ async def _answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator
 async def _serve() -> None:
     server = grpc.aio.server()
     server.add_generic_rpc_handlers(
-        [
-            grpc.method_handlers_generic_handler(
-                SERVICE,
-                {
-                    "Answer": grpc.stream_stream_rpc_method_handler(_answer),
-                },
-            )
-        ]
+        [grpc.method_handlers_generic_handler(SERVICE, {"Answer": grpc.stream_stream_rpc_method_handler(_answer)})]
     )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -15,16 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from souverix.v1 import controller_pb2
-from tools.benchmarks.cut_off_zone import (
-    REGION,
-    ZONE,
-    cut_off,
-    holds,
-    plans,
-    region_from_before,
-    start_zone,
-    wanted_of,
-)
+from tools.benchmarks.cut_off_zone import REGION, ZONE, cut_off, holds, plans, region_from_before, start_zone, wanted_of
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, fill, mirror_rate
 from tools.benchmarks.report import RUNS, report, rounded, say
@@ -62,9 +53,7 @@ def run() -> dict[str, Any]:
         directory = Path(path)
         runs, mirrored = [], []
         with (
-            BenchmarkFederation(
-                directory / "federation", plans("manual"), setup=Setup.OFFLINE_CA
-            ) as federation,
+            BenchmarkFederation(directory / "federation", plans("manual"), setup=Setup.OFFLINE_CA) as federation,
             BareEtcds(directory / "bare", ["source", "target"]) as bare,
         ):
             written = cut_off(federation, EVENTS)
@@ -73,14 +62,7 @@ def run() -> dict[str, Any]:
             for number in range(RUNS):
                 runs.append(catch_up(federation, written))
                 mirrored.append(
-                    asyncio.run(
-                        mirror_rate(
-                            bare.endpoint("source"),
-                            bare.endpoint("target"),
-                            MIRRORED,
-                            f"run{number}",
-                        )
-                    )
+                    asyncio.run(mirror_rate(bare.endpoint("source"), bare.endpoint("target"), MIRRORED, f"run{number}"))
                 )
                 say(f"catchup: {runs[-1][0]:,.0f} events/s, make-mirror {mirrored[-1]:,.0f}")
     return report(
@@ -98,11 +80,7 @@ def run() -> dict[str, Any]:
 def catch_up(federation: LocalFederation, written: ZoneLogWriter) -> CatchUp:
     """Lets a region without any of the events receive them."""
     wanted = wanted_of(federation, written)
-    with (
-        region_from_before(federation),
-        federation.channel(ZONE) as zone,
-        federation.channel(REGION) as region,
-    ):
+    with region_from_before(federation), federation.channel(ZONE) as zone, federation.channel(REGION) as region:
         stub = Stub(region)
         stub.ListStreams(controller_pb2.ListStreamsRequest(domain=ZONE))
         pid = federation.processes[f"{REGION}/r1"].pid

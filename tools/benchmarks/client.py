@@ -34,13 +34,9 @@ def desired_state(version: str) -> node_pb2.DesiredState:
     body = node_pb2.DesiredState(
         policy="p1",
         components={"gateway": node_pb2.ComponentSpec(target_version=version)},
-        constraints=node_pb2.Constraints(
-            maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30
-        ),
+        constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30),
     )
-    body.components["gateway"].configuration.update(
-        {"upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": 400}
-    )
+    body.components["gateway"].configuration.update({"upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": 400})
     return body
 
 
@@ -56,9 +52,7 @@ async def create_nodes(address: str, ids: Sequence[str]) -> None:
     requests = [
         node_pb2.BatchCreateNodesRequest(
             items=[
-                node_pb2.CreateNodeRequest(
-                    node_id=node_id, spec=node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
-                )
+                node_pb2.CreateNodeRequest(node_id=node_id, spec=node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE))
                 for node_id in ids[at : at + BATCH_ITEMS]
             ]
         ).SerializeToString()

@@ -56,9 +56,7 @@ def ping(zone: LinkedZone, commands: int) -> dict[str, float]:
     """Issues commands to all nodes at once, and returns the figures of a part."""
     deployment, swarm = zone.deployment, zone.swarm
     controller, deliveries = deployment.controller(DOMAIN), commands * swarm.size
-    request = command_pb2.IssueCommandRequest(
-        targets={"domain": DOMAIN}, action={"ping": {"payload": "benchmark"}}
-    )
+    request = command_pb2.IssueCommandRequest(targets={"domain": DOMAIN}, action={"ping": {"payload": "benchmark"}})
     before, events = swarm.counters(), deployment.events(DOMAIN).total()
     began_s, before_cpu_s = time.monotonic(), cpu_s(controller)
     with ThreadPoolExecutor(commands) as callers:

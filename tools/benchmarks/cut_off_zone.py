@@ -113,10 +113,7 @@ StreamName = tuple[str, str, int]
 def applied(stub: Stub) -> dict[StreamName, int]:
     """Returns how many events of each of the zone's streams are in effect at the region."""
     listed = stub.ListStreams(controller_pb2.ListStreamsRequest(domain=ZONE))
-    return {
-        (s.stream.controller, s.stream.incarnation, s.stream.lane): s.applied
-        for s in listed.streams
-    }
+    return {(s.stream.controller, s.stream.incarnation, s.stream.lane): s.applied for s in listed.streams}
 
 
 def holds(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
@@ -129,7 +126,6 @@ def holds(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
             return False
         raise
     return all(
-        held.get((stream.origin.controller, stream.origin.incarnation, int(stream.lane)), 0)
-        >= number
+        held.get((stream.origin.controller, stream.origin.incarnation, int(stream.lane)), 0) >= number
         for stream, number in wanted.items()
     )

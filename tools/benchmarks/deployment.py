@@ -67,9 +67,7 @@ class Deployment(BenchmarkFederation):
 
     measured: str = ""
 
-    def start_controller(
-        self, domain: str, replica: int = 1, module: str = "controller.main"
-    ) -> RunningProcess:
+    def start_controller(self, domain: str, replica: int = 1, module: str = "controller.main") -> RunningProcess:
         """Starts one replica on its core."""
         position = self.plans.index(self.plan(domain))
         shared_core = _OTHER_CORES[position % len(_OTHER_CORES)]
@@ -129,9 +127,7 @@ def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[f
     return [(cpu_s(each) - s) / duration_s for each, s in zip(processes, before_s, strict=True)]
 
 
-def settle(
-    processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float
-) -> bool:
+def settle(processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float) -> bool:
     """Waits until the background work of processes has paused for `look_s`. Returns whether that was in time."""
     end_s = time.monotonic() + limit_s
     while time.monotonic() < end_s:
@@ -142,9 +138,7 @@ def settle(
 
 
 @contextmanager
-def deployed(
-    plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()
-) -> Iterator[Deployment]:
+def deployed(plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()) -> Iterator[Deployment]:
     """Lays out a deployment in a temporary directory. Nothing runs yet. Programs that the block starts keep off the
     core of the measured controller, and may have as many connections as the system allows.
 
@@ -156,11 +150,7 @@ def deployed(
         tempfile.TemporaryDirectory(prefix="souverix-bench-") as path,
         _on_cores(_OTHER_CORES),
         Deployment(
-            Path(path),
-            plans,
-            measured=measured or plans[-1].domain,
-            setup=Setup.OFFLINE_CA,
-            enrolling=enrolling,
+            Path(path), plans, measured=measured or plans[-1].domain, setup=Setup.OFFLINE_CA, enrolling=enrolling
         ) as deployment,
     ):
         for plan in plans:

@@ -31,13 +31,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import tomlkit
-from confluent_kafka import (
-    OFFSET_BEGINNING,
-    Consumer,
-    KafkaException,
-    Message,
-    TopicPartition,
-)
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Message, TopicPartition
 
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
@@ -102,10 +96,7 @@ def run(nodes: int = NODES, per_s: int = CHANGES_PER_S, phase_s: float = PHASE_S
         deployment.unpin()
         deployment.wait_for_authority(REGION, TIMEOUT_S, STANDBY)
         binding = access_pb2.RoleBindingSpec(role="ROLE_AUDITOR", members=[f"user:{USER}"])
-        deployment.call(
-            REGION,
-            access_pb2.CreateRoleBindingRequest(domain=REGION, binding_id=USER, spec=binding),
-        )
+        deployment.call(REGION, access_pb2.CreateRoleBindingRequest(domain=REGION, binding_id=USER, spec=binding))
         with KafkaCluster(deployment.directory / "kafka", properties=BROKER_PROPERTIES) as kafka:
             region.grow(nodes, _build_agent_facts)
             figures = _Phases(region, kafka, per_s, phase_s).measure()
@@ -155,10 +146,7 @@ class _Phases:
             loaded = self._read_usage().since(start)
             self._wait_until_exported(topic, f"after-{data_format}")
             drained = self._read_usage().since(start)
-            exporter_s, exporter_mib = (
-                cpu_s(exporter) - exporter_start_s,
-                resident_mib(exporter.pid),
-            )
+            exporter_s, exporter_mib = (cpu_s(exporter) - exporter_start_s, resident_mib(exporter.pid))
         sizes = [len(record) for record in topic.read_all()]
         records = len(sizes) - len(snapshot_ms)
         self._measure_baseline()
@@ -197,11 +185,7 @@ class _Phases:
                 "addresses": [deployment.address(REGION, STANDBY)],
                 "tls": str(deployment.certificates.leaf(REGION, Kind.USER, USER)),
             },
-            "kafka": {
-                "brokers": self._kafka.addresses(),
-                "tls": False,
-                "topic_prefix": data_format,
-            },
+            "kafka": {"brokers": self._kafka.addresses(), "tls": False, "topic_prefix": data_format},
         }
         config = deployment.directory / f"{name}.toml"
         config.write_text(tomlkit.dumps(settings))
@@ -273,10 +257,7 @@ class _Topic(NamedTuple):
         }
         with closing(Consumer(settings)) as consumer:
             numbers = consumer.list_topics(self.name, TIMEOUT_S).topics[self.name].partitions
-            yield (
-                consumer,
-                [TopicPartition(self.name, number, OFFSET_BEGINNING) for number in numbers],
-            )
+            yield (consumer, [TopicPartition(self.name, number, OFFSET_BEGINNING) for number in numbers])
 
 
 def _poll(consumer: Consumer) -> Message:
@@ -301,10 +282,7 @@ def _build_agent_facts(domain: str, number: int) -> Iterator[Fact]:
         encryption_key={"public_key": token_bytes(32), "signature": token_bytes(SIGNATURE_BYTES)},
     )
     chain = facts_pb2.TrustChain(
-        validate_time=now,
-        fingerprint=key.certificate,
-        issuer_domain=domain,
-        serial_number=token_hex(16),
+        validate_time=now, fingerprint=key.certificate, issuer_domain=domain, serial_number=token_hex(16)
     )
     for subject, issuer in pairwise((node, domain, REGION, "root", "root")):
         chain.certificates.add(

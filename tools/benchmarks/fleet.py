@@ -74,10 +74,7 @@ def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeFacts]:
     kinds = [kind for kind, percentage in REPORTS.items() for _ in range(percentage)]
     for number in range(count):
         node = node_name(number)
-        which, since_s = (
-            chance.randrange(DECLARATIONS),
-            now_s - chance.randrange(_HOUR_S, _LONGEST_AGO_S),
-        )
+        which, since_s = (chance.randrange(DECLARATIONS), now_s - chance.randrange(_HOUR_S, _LONGEST_AGO_S))
         bodies = {
             "placement": facts_pb2.Placement(domain=node[:9], epoch=1),
             "existence": facts_pb2.Existence(exists=True, time={"seconds": 1_700_000_000}),
@@ -96,13 +93,9 @@ def _declared(chance: random.Random) -> node_pb2.DesiredState:
     body = node_pb2.DesiredState(
         policy=f"bundle-{chance.randrange(BUNDLES):02}",
         components={
-            "gateway": node_pb2.ComponentSpec(
-                target_version=f"1.{chance.choice((4, 4, 5))}.{chance.randrange(1, 10)}"
-            )
+            "gateway": node_pb2.ComponentSpec(target_version=f"1.{chance.choice((4, 4, 5))}.{chance.randrange(1, 10)}")
         },
-        constraints=node_pb2.Constraints(
-            maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30
-        ),
+        constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30),
     )
     body.components["gateway"].configuration.update(
         {
@@ -116,14 +109,9 @@ def _declared(chance: random.Random) -> node_pb2.DesiredState:
 
 
 def _reported(declared: node_pb2.DesiredState, kind: str) -> node_pb2.ActualState:
-    body = node_pb2.ActualState(
-        policy=declared.policy,
-        policy_version=f"policy-v3.{int(declared.policy[-2:]) % 7}",
-    )
+    body = node_pb2.ActualState(policy=declared.policy, policy_version=f"policy-v3.{int(declared.policy[-2:]) % 7}")
     spec = declared.components["gateway"]
-    component = body.components.add(
-        name="gateway", version=spec.target_version, configuration=spec.configuration
-    )
+    component = body.components.add(name="gateway", version=spec.target_version, configuration=spec.configuration)
     if kind == "older release":
         component.version = f"1.3.{spec.target_version[-1]}"
     elif kind == "another limit":
@@ -134,9 +122,7 @@ def _reported(declared: node_pb2.DesiredState, kind: str) -> node_pb2.ActualStat
     return body
 
 
-def _report(
-    chance: random.Random, template: node_pb2.ActualState, at_s: int
-) -> node_pb2.ActualState:
+def _report(chance: random.Random, template: node_pb2.ActualState, at_s: int) -> node_pb2.ActualState:
     body = node_pb2.ActualState()
     body.CopyFrom(template)
     runtime = body.runtime
@@ -185,8 +171,4 @@ _PHASES = (
     + 2 * [lifecycle_pb2.LIFECYCLE_PHASE_UPDATING]
     + [lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED]
 )
-_HEALTHS = (
-    96 * [node_pb2.RUNTIME_HEALTH_OK]
-    + 3 * [node_pb2.RUNTIME_HEALTH_DEGRADED]
-    + [node_pb2.RUNTIME_HEALTH_FAILED]
-)
+_HEALTHS = 96 * [node_pb2.RUNTIME_HEALTH_OK] + 3 * [node_pb2.RUNTIME_HEALTH_DEGRADED] + [node_pb2.RUNTIME_HEALTH_FAILED]

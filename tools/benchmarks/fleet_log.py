@@ -52,9 +52,7 @@ class _Forgotten(ColdSubjects):
 class FleetLogWriter:
     """Appends a fleet to the log of a stopped controller. Use `opened`."""
 
-    def __init__(
-        self, state: FederationState, identity: Identity, signer: Ed25519Signer, log: Log
-    ) -> None:
+    def __init__(self, state: FederationState, identity: Identity, signer: Ed25519Signer, log: Log) -> None:
         self.events = 0
         self._state = state
         self._identity = identity
@@ -77,10 +75,7 @@ class FleetLogWriter:
         """Declares a domain without a controller of its own."""
         proposal = self._proposal()
         declaration = DomainDeclaration(
-            domain,
-            domain_pb2.DomainSpec(parent=parent),
-            self._identity.controller,
-            authority_pb2.AUTHORITY_LEVEL_LOCAL,
+            domain, domain_pb2.DomainSpec(parent=parent), self._identity.controller, authority_pb2.AUTHORITY_LEVEL_LOCAL
         )
         declare_domain(
             lambda d, s, a, body: proposal.write(d, s, a, body, principal=_OPERATOR),
@@ -145,11 +140,7 @@ def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFac
 
 
 async def write_fleet_log(
-    path: Path,
-    identity: Identity,
-    signer: Ed25519Signer,
-    root_key: bytes,
-    nodes: Iterator[NodeFacts],
+    path: Path, identity: Identity, signer: Ed25519Signer, root_key: bytes, nodes: Iterator[NodeFacts]
 ) -> int:
     """Appends a fleet to the SQLite log at `path`. Returns the number of events."""
     state = FederationState(identity.controller, Ed25519Verifier(), root_key)

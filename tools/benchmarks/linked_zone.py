@@ -97,9 +97,7 @@ class LinkedZone:
             raise RuntimeError(f"not all reports are acknowledged: {counters}")
         for number in nodes[:: max(1, len(nodes) // CHECKED_NODES)]:
             request = node_pb2.ListEventsRequest(
-                node=node_id(number),
-                aspects=[aspect_names.ACTUAL_STATE, aspect_names.INVENTORY],
-                page_size=1000,
+                node=node_id(number), aspects=[aspect_names.ACTUAL_STATE, aspect_names.INVENTORY], page_size=1000
             )
             events = self.deployment.call(at or self.domain, request, self.leader).events
             found = sorted(event.record.report_sequence for event in events)

@@ -44,11 +44,7 @@ from tools.lab.processes import RunningProcess
 from tools.lab.waiting import wait_until
 
 #: A release and the next one: mostly machine code, one large library, and only Python.
-PACKAGES = {
-    "numpy": ("2.2.5", "2.2.6"),
-    "grpcio": ("1.73.0", "1.73.1"),
-    "django": ("5.2.1", "5.2.2"),
-}
+PACKAGES = {"numpy": ("2.2.5", "2.2.6"), "grpcio": ("1.73.0", "1.73.1"), "django": ("5.2.1", "5.2.2")}
 
 #: Time in seconds for which agents are idle before their memory is read. They inspect their component meanwhile.
 IDLE_S = 60.0
@@ -106,9 +102,7 @@ class Site:
             settings.with_suffix(".pins.toml").write_text(pins)
         return self._federation.start_agent(_ZONE, node, "--config", str(settings))
 
-    def publish(
-        self, component: str, version: str, content: bytes, key: Path | None = None
-    ) -> None:
+    def publish(self, component: str, version: str, content: bytes, key: Path | None = None) -> None:
         """Declares a file as a release. With a key, the version is also the counter of its statement."""
         name = f"{_ROOT}/{component}-{version.replace('.', '-')}"
         (file := self.directory / "payload").write_bytes(content)
@@ -150,14 +144,9 @@ class Site:
 
 @contextmanager
 def _site() -> Iterator[Site]:
-    plans = [
-        DomainPlan(_ROOT, kind="global", level="global", log="sqlite"),
-        DomainPlan(_ZONE, _ROOT, log="sqlite"),
-    ]
+    plans = [DomainPlan(_ROOT, kind="global", level="global", log="sqlite"), DomainPlan(_ZONE, _ROOT, log="sqlite")]
     with tempfile.TemporaryDirectory(prefix="souverix-next-release-") as scratch:
-        federation = BenchmarkFederation(
-            Path(scratch) / "federation", plans, setup=Setup.OFFLINE_CA
-        )
+        federation = BenchmarkFederation(Path(scratch) / "federation", plans, setup=Setup.OFFLINE_CA)
         with LinkProxy(federation.address(_ROOT)) as link:
             federation.parent_addresses[federation.plan(_ZONE).controller] = [link.endpoint]
             with federation:
@@ -227,9 +216,7 @@ def _new_signer(file: Path) -> str:
     """Writes a new private key. Returns pins that demand its statements for the component "app"."""
     key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
     file.touch(0o600)
-    file.write_bytes(
-        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
+    file.write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
     public = key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo)
     return (
         "name = 'benchmark'\nrequire_statement = ['app']\n"

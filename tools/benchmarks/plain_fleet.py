@@ -96,10 +96,7 @@ class PlainFleet:
         self._db.execute(f"CREATE TABLE nodes (id TEXT PRIMARY KEY, domain TEXT, {columns})")
         self._db.executemany(
             f"INSERT INTO nodes VALUES ({', '.join('?' * (2 + len(ASPECTS)))})",  # noqa: S608
-            (
-                (n.node, n.zone, *(n.bodies[aspect].SerializeToString() for aspect in ASPECTS))
-                for n in facts
-            ),
+            ((n.node, n.zone, *(n.bodies[aspect].SerializeToString() for aspect in ASPECTS)) for n in facts),
         )
         self._db.commit()
 

@@ -45,17 +45,11 @@ def overview_latencies(address: str, calls: int) -> list[float]:
     return asyncio.run(_latencies(address, "ListDomains", [request], calls))
 
 
-def filtered_page_latencies(
-    address: str, calls: int, filters: Sequence[str] = FILTERS
-) -> list[float]:
+def filtered_page_latencies(address: str, calls: int, filters: Sequence[str] = FILTERS) -> list[float]:
     """Reads filtered pages of 100 nodes, a number of times. Returns the seconds of each call."""
     requests = [
         node_pb2.ListNodesRequest(
-            domain="global",
-            include_subtree=True,
-            filter=text,
-            page_size=PAGE_SIZE,
-            view=node_pb2.NODE_VIEW_FULL,
+            domain="global", include_subtree=True, filter=text, page_size=PAGE_SIZE, view=node_pb2.NODE_VIEW_FULL
         )
         for text in filters
     ]
@@ -80,11 +74,7 @@ def wait_until_read(address: str, nodes: int) -> None:
     """Waits until the overview and a filtered page of a controller are complete. Raises `TimeoutError`."""
     overview = domain_pb2.ListDomainsRequest(domain="global", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     page = node_pb2.ListNodesRequest(
-        domain="global",
-        include_subtree=True,
-        filter=FILTERS[0],
-        page_size=PAGE_SIZE,
-        view=node_pb2.NODE_VIEW_FULL,
+        domain="global", include_subtree=True, filter=FILTERS[0], page_size=PAGE_SIZE, view=node_pb2.NODE_VIEW_FULL
     )
     end_s = time.perf_counter() + START_TIMEOUT_S
     with Client(Context(server=address, timeout_s=START_TIMEOUT_S)) as client:

@@ -81,10 +81,7 @@ async def mirror_rate(source: str, target: str, count: int, target_prefix: str) 
         )
         try:
             while not (await etcd.range(last)).kvs:
-                if (
-                    time.perf_counter() - began_s > MIRROR_TIMEOUT_S
-                    or mirror.returncode is not None
-                ):
+                if time.perf_counter() - began_s > MIRROR_TIMEOUT_S or mirror.returncode is not None:
                     raise TimeoutError(f"make-mirror did not copy {count} keys")
                 await asyncio.sleep(0.01)
             return count / (time.perf_counter() - began_s)

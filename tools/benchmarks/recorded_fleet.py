@@ -38,11 +38,7 @@ def recorded_fleet(nodes: int) -> Iterator[Deployment]:
 def count_nodes(deployment: Deployment, matching: str = "") -> int:
     """Returns how many nodes match a filter, as soon as the lists are up to date."""
     request = node_pb2.ListNodesRequest(
-        domain=DOMAIN,
-        include_subtree=True,
-        filter=matching,
-        page_size=1,
-        view=node_pb2.NODE_VIEW_FULL,
+        domain=DOMAIN, include_subtree=True, filter=matching, page_size=1, view=node_pb2.NODE_VIEW_FULL
     )
     while (page := deployment.call(DOMAIN, request)).read_model.pending_node_count:
         time.sleep(LOOK_S)

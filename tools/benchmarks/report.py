@@ -42,11 +42,7 @@ class Measure:
 
 
 def report(
-    benchmark: str,
-    unit: str,
-    runs: Sequence[float],
-    baselines: Mapping[str, Sequence[float]],
-    **further: Any,
+    benchmark: str, unit: str, runs: Sequence[float], baselines: Mapping[str, Sequence[float]], **further: Any
 ) -> dict[str, Any]:
     """Returns the report: the medians of the runs and of each baseline, and the ratio to the first baseline.
     `further` fields are added unchanged. Raises `ValueError` without runs or without a baseline.
@@ -69,9 +65,7 @@ def report(
 
 def single_run(benchmark: str, unit: str, figures: Mapping[str, float]) -> dict[str, Any]:
     """Returns the report of one long run, whose baseline is another build. The first figure is its value."""
-    shown = {
-        name: value if isinstance(value, int) else rounded(value) for name, value in figures.items()
-    }
+    shown = {name: value if isinstance(value, int) else rounded(value) for name, value in figures.items()}
     value = next(iter(shown.values()))
     return {"benchmark": benchmark, "value": value, "unit": unit, "baseline": {}, **shown}
 

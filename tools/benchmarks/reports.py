@@ -130,9 +130,7 @@ class _Tree:
                 time.sleep(CONTROL_PAUSE_S * random.uniform(0.5, 1.5))
                 policy.spec.version = f"v{len(written_s) + 1}"
                 written_s[policy.spec.version] = time.monotonic()
-                zone.UpdatePolicy(
-                    policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S
-                )
+                zone.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S)
             wait_until(lambda: policy.spec.version in seen_s, "the last change at the root")
         self._wait_until_at_root()
         # A watch may skip a version that was replaced at once. It counts as seen with the next one.
@@ -155,9 +153,7 @@ class _Tree:
         took_s = time.monotonic() - began_s
         figures = {
             f"{domain}_us": (cpu_s(each) - s - idle * took_s) / reports * 1e6
-            for domain, each, s, idle in zip(
-                DOMAINS, self._controllers, before_s, self.idle_cores, strict=True
-            )
+            for domain, each, s, idle in zip(DOMAINS, self._controllers, before_s, self.idle_cores, strict=True)
         }
         figures["uplink_bytes"] = (self._uplink.request_bytes - sent_bytes) / reports
         events = self._deployment.state_events(ZONE, ROOT) - events

@@ -22,14 +22,7 @@ from typing import Any
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
-from tools.benchmarks.deployment import (
-    CALL_TIMEOUT_S,
-    Deployment,
-    cpu_s,
-    deployed,
-    settle,
-    used_cores,
-)
+from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, deployed, settle, used_cores
 from tools.benchmarks.report import run_from_command_line, say, single_run
 from tools.lab.layout import DomainPlan
 
@@ -85,10 +78,7 @@ class _Tree:
         self._controllers = [deployment.controller(plan.domain) for plan in PLANS]
         self.pids = {each.name: each.pid for each in self._controllers}
         deployment.call(
-            ROOT,
-            policy_pb2.CreatePolicyRequest(
-                domain=ROOT, policy_id="app", spec={"display_name": "app"}
-            ),
+            ROOT, policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="app", spec={"display_name": "app"})
         )
         for zone in ZONES:
             self._register(zone, nodes_a_zone)
@@ -100,9 +90,7 @@ class _Tree:
 
     def roll_out(self, name: str) -> Figures:
         strategy = rollout_pb2.RolloutStrategy(
-            waves=[rollout_pb2.RolloutWave(percent=10)],
-            max_unavailable=max(1, self._nodes // 5),
-            soak_time=SOAK,
+            waves=[rollout_pb2.RolloutWave(percent=10)], max_unavailable=max(1, self._nodes // 5), soak_time=SOAK
         )
         policy = policy_pb2.Policy(name=POLICY, spec=policy_pb2.PolicySpec(strategy=strategy))
         configuration = policy.spec.components["app"].configuration
@@ -113,17 +101,14 @@ class _Tree:
             root.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S)
             request = rollout_pb2.GetRolloutRequest(name=POLICY)
             self._wait(
-                lambda: _has_updated(root.GetRollout(request, timeout=CALL_TIMEOUT_S), self._nodes),
-                "the rollout",
+                lambda: _has_updated(root.GetRollout(request, timeout=CALL_TIMEOUT_S), self._nodes), "the rollout"
             )
         completed_s = time.monotonic() - began_s
         self._settle(self.idle_cores)
         took_s = time.monotonic() - began_s
         used_ms = {
             plan.domain: (cpu_s(each) - s - idle * took_s) * 1000 / self._nodes
-            for plan, each, s, idle in zip(
-                PLANS, self._controllers, before_s, self.idle_cores, strict=True
-            )
+            for plan, each, s, idle in zip(PLANS, self._controllers, before_s, self.idle_cores, strict=True)
         }
         events = self._events() - events
         digest = compute_configuration_hash(configuration)
@@ -135,8 +120,7 @@ class _Tree:
             "zones_cpu_ms": sum(used_ms[zone] for zone in ZONES),
             "region_cpu_ms": used_ms[REGION],
             "root_cpu_ms": used_ms[ROOT],
-            "with_idle_cpu_ms": sum(used_ms.values())
-            + sum(self.idle_cores) * took_s * 1000 / self._nodes,
+            "with_idle_cpu_ms": sum(used_ms.values()) + sum(self.idle_cores) * took_s * 1000 / self._nodes,
             "s": completed_s,
         }
 
@@ -165,9 +149,7 @@ class _Tree:
             raise TimeoutError(f"the background work needed more than {LIMIT_S:g} s")
 
     def _count(self, matching: str) -> int:
-        request = node_pb2.ListNodesRequest(
-            filter=matching, page_size=1, view=node_pb2.NODE_VIEW_FULL
-        )
+        request = node_pb2.ListNodesRequest(filter=matching, page_size=1, view=node_pb2.NODE_VIEW_FULL)
         return int(self._deployment.call(ROOT, request).total_size)
 
     def _events(self) -> int:

@@ -17,13 +17,7 @@ from typing import Any
 
 import grpc
 
-from souverix.v1 import (
-    attention_pb2,
-    controller_pb2,
-    domain_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2, policy_pb2
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.report import line, report
 from tools.benchmarks.resident import cost
@@ -68,24 +62,14 @@ def run(duration_s: float = DURATION_S) -> dict[str, Any]:
         [sum(ended) / 1024**2],
         {"after the first sixth of the time": [sum(settled) / 1024**2]},
         target_percent=TARGET_PERCENT,
-        growth_percent=[
-            round(100 * (end / begin - 1), 2) for begin, end in zip(settled, ended, strict=True)
-        ],
+        growth_percent=[round(100 * (end / begin - 1), 2) for begin, end in zip(settled, ended, strict=True)],
         minutes=round(duration_s / 60, 1),
     )
 
 
-def _samples(
-    link: LinkProxy, federation: LocalFederation, duration_s: float
-) -> Iterator[tuple[int, int]]:
+def _samples(link: LinkProxy, federation: LocalFederation, duration_s: float) -> Iterator[tuple[int, int]]:
     """Yields the resident bytes of both controllers after each round of states of the link."""
-    states: list[Callable[[], None]] = [
-        link.cut,
-        link.heal,
-        link.reset_connections,
-        link.stall,
-        link.heal,
-    ]
+    states: list[Callable[[], None]] = [link.cut, link.heal, link.reset_connections, link.stall, link.heal]
     top, zone = (federation.processes[f"{domain}/r1"].pid for domain in (TOP, ZONE))
     end_s = time.monotonic() + duration_s
     with Clients(federation.address(TOP)) as above, Clients(federation.address(ZONE)) as below:

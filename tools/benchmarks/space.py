@@ -97,9 +97,7 @@ class Node(SyntheticHost):
 
     def runtime(self) -> node_pb2.RuntimeState:
         """See `Host`."""
-        return node_pb2.RuntimeState(
-            uptime=duration((self._date.now_us - self._started_us) / US_PER_S)
-        )
+        return node_pb2.RuntimeState(uptime=duration((self._date.now_us - self._started_us) / US_PER_S))
 
     def look(self) -> None:
         """Looks at the host once. Now and then, there is something new."""
@@ -109,9 +107,7 @@ class Node(SyntheticHost):
     def _describe(self, state: node_pb2.ActualState) -> None:
         state.MergeFrom(self._state)
         state.components.add(name="gateway", values={"sessions": str(self.sessions)})
-        event = event_pb2.Event(
-            subject=f"nodes/{self.name}", principal=f"node:{self.name}", actual_state=state
-        )
+        event = event_pb2.Event(subject=f"nodes/{self.name}", principal=f"node:{self.name}", actual_state=state)
         self.found.append(event.SerializeToString())
 
 
@@ -186,9 +182,7 @@ async def _running(nodes: Sequence[Node]) -> AsyncIterator[None]:
         await asyncio.gather(*running)
 
 
-async def _live_a_day(
-    nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int
-) -> int:
+async def _live_a_day(nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int) -> int:
     """Lets a day pass, or less if the number of the last report reaches `most`. Returns the simulated seconds."""
     for number in range(SIMULATED_S // LOOK_S):
         if _numbered(database) >= most:
@@ -212,17 +206,12 @@ async def _are_active(region: Stub, nodes: Sequence[Node]) -> bool:
 
 
 async def _knows_the_last(region: Stub, nodes: Sequence[Node]) -> bool:
-    told = {
-        found.id: found.actual_state.components[0].values["sessions"]
-        for found in await _listed(region)
-    }
+    told = {found.id: found.actual_state.components[0].values["sessions"] for found in await _listed(region)}
     return told == {node.name: str(node.sessions) for node in nodes}
 
 
 async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
-    request = node_pb2.ListNodesRequest(
-        domain=ZONE, include_subtree=True, view=node_pb2.NODE_VIEW_FULL
-    )
+    request = node_pb2.ListNodesRequest(domain=ZONE, include_subtree=True, view=node_pb2.NODE_VIEW_FULL)
     found: Sequence[node_pb2.Node] = (await region.ListNodes(request)).nodes
     return found
 

@@ -57,9 +57,7 @@ def run(nodes: int = NODES) -> dict[str, Any]:
         directory = Path(path)
         plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
         with (
-            BenchmarkFederation(
-                directory / "federation", [plan], setup=Setup.PLAINTEXT
-            ) as federation,
+            BenchmarkFederation(directory / "federation", [plan], setup=Setup.PLAINTEXT) as federation,
             closing(PlainFleet(directory / "plain.sqlite")) as plain,
         ):
             return _Twins(federation, plain, nodes).run()
@@ -173,19 +171,13 @@ class _Twins:
         counts = {}
         for which, text in enumerate(queries.FILTERS):
             request = node_pb2.ListNodesRequest(
-                domain=DOMAIN,
-                include_subtree=True,
-                filter=text,
-                page_size=1,
-                view=node_pb2.NODE_VIEW_FULL,
+                domain=DOMAIN, include_subtree=True, filter=text, page_size=1, view=node_pb2.NODE_VIEW_FULL
             )
             counts[text] = stub.ListNodes(request).total_size
             assert counts[text] == self._plain.page(which, now_ms), text
         self._further["found"] = counts
 
-    def _measure_queries(
-        self, detail: Measure, page: Measure, overview: Measure, stub: Stub, number: int
-    ) -> None:
+    def _measure_queries(self, detail: Measure, page: Measure, overview: Measure, stub: Stub, number: int) -> None:
         self._measure_details(detail, stub, number)
         self._measure_pages(page)
         self._measure_overviews(overview)
@@ -229,9 +221,7 @@ class _Twins:
         measure = Measure("sweep of all links, p99", "ms", 50.0)
         for _ in range(RUNS):
             measure.runs.append(percentile([links.sweep_s() for _ in range(SWEEPS)], 99) * 1000)
-            measure.plain.append(
-                percentile([links.plain_s() for _ in range(PLAIN_SWEEPS)], 99) * 1000
-            )
+            measure.plain.append(percentile([links.plain_s() for _ in range(PLAIN_SWEEPS)], 99) * 1000)
         say(f"twins: {measure.row()}")
         return measure
 
@@ -252,10 +242,7 @@ class _Twins:
     def _memory_mib(self) -> dict[str, int]:
         pid = self._federation.processes[REPLICA].pid
         text = Path(f"/proc/{pid}/status").read_text()
-        return {
-            name: round(int(kib) / 1024)
-            for name, kib in re.findall(r"^(VmRSS|VmHWM):\s+(\d+) kB", text, re.M)
-        }
+        return {name: round(int(kib) / 1024) for name, kib in re.findall(r"^(VmRSS|VmHWM):\s+(\d+) kB", text, re.M)}
 
     def _bytes_a_twin(self, name: str) -> int:
         files = self._federation.data_dir(DOMAIN).glob(f"{name}*")

@@ -26,10 +26,7 @@ def run() -> dict[str, Any]:
     """Returns events per second with certificates and roles. The baseline is without them."""
     verified: list[CatchUp] = []
     plain: list[CatchUp] = []
-    with (
-        tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path,
-        ExitStack() as stack,
-    ):
+    with tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path, ExitStack() as stack:
         one = BenchmarkFederation(Path(path) / "verified", plans("manual"), setup=Setup.OFFLINE_CA)
         other = BenchmarkFederation(Path(path) / "plain", plans("manual"), setup=Setup.PLAINTEXT)
         made = [(each, _made(stack.enter_context(each))) for each in (one, other)]

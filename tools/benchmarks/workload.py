@@ -60,19 +60,14 @@ def facts(count: int, seed: int = 1) -> Iterator[Fact]:
             subject = f"policies/p{chance.randrange(POLICIES)}"
             yield Fact(subject, aspect, _policy(chance), "user:operator", _request_id(chance))
         else:
-            yield Fact(
-                "audit/edge-zone-a1-control", aspect, _audit(chance, node), "user:operator", ""
-            )
+            yield Fact("audit/edge-zone-a1-control", aspect, _audit(chance, node), "user:operator", "")
 
 
 def values(count: int) -> list[bytes]:
     """Yields the same facts as plain values, for stores without streams."""
     return [
         event_pb2.Event(
-            subject=fact.subject,
-            request_id=fact.request_id,
-            principal=fact.principal,
-            **{fact.aspect: fact.body},
+            subject=fact.subject, request_id=fact.request_id, principal=fact.principal, **{fact.aspect: fact.body}
         ).SerializeToString()
         for fact in facts(count)
     ]
@@ -118,20 +113,12 @@ def declared_state(chance: random.Random) -> node_pb2.DesiredState:
     body = node_pb2.DesiredState(
         policy=f"p{chance.randrange(POLICIES)}",
         components={
-            "gateway": node_pb2.ComponentSpec(
-                target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}"
-            )
+            "gateway": node_pb2.ComponentSpec(target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}")
         },
-        constraints=node_pb2.Constraints(
-            maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30
-        ),
+        constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30),
     )
     body.components["gateway"].configuration.update(
-        {
-            "realm": REALM,
-            "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"],
-            "limit": chance.randrange(1000),
-        }
+        {"realm": REALM, "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": chance.randrange(1000)}
     )
     return body
 
@@ -141,9 +128,7 @@ def _policy(chance: random.Random) -> policy_pb2.PolicySpec:
         display_name="Access edge, standard service",
         version=f"policy-v{chance.randrange(9)}.{chance.randrange(9)}",
         components={
-            "gateway": node_pb2.ComponentSpec(
-                target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}"
-            )
+            "gateway": node_pb2.ComponentSpec(target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}")
         },
         constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC"),
         tags=["access", "standard", "voice", "edge-zone-a1", "2026-maintained"],
@@ -157,10 +142,7 @@ def _policy(chance: random.Random) -> policy_pb2.PolicySpec:
 def _inventory(chance: random.Random, node: str) -> observation_pb2.Inventory:
     body = observation_pb2.Inventory(
         cpu=observation_pb2.Cpu(
-            vendor="Embedded Systems",
-            model="Embedded processor 2.0 GHz",
-            cores=4,
-            logical_processors=8,
+            vendor="Embedded Systems", model="Embedded processor 2.0 GHz", cores=4, logical_processors=8
         ),
         memory_bytes=8 << 30,
         disks=[observation_pb2.Disk(device="nvme0n1", model="M2-256", capacity_bytes=256 << 30)],
@@ -173,9 +155,7 @@ def _inventory(chance: random.Random, node: str) -> observation_pb2.Inventory:
                 available_bytes=chance.randrange(240 << 30),
             )
         ],
-        os=observation_pb2.OperatingSystem(
-            id="debian", name="Debian GNU/Linux", version="12 (bookworm)"
-        ),
+        os=observation_pb2.OperatingSystem(id="debian", name="Debian GNU/Linux", version="12 (bookworm)"),
         kernel="Linux 6.1.0-18-amd64",
         architecture="x86_64",
         hostname=node,

@@ -33,9 +33,7 @@ def run() -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="souverix-writes-") as path:
         rates, puts = [], []
         with (
-            BenchmarkFederation(
-                Path(path) / "federation", [DomainPlan(_DOMAIN)], setup=Setup.PLAINTEXT
-            ) as federation,
+            BenchmarkFederation(Path(path) / "federation", [DomainPlan(_DOMAIN)], setup=Setup.PLAINTEXT) as federation,
             BareEtcds(Path(path) / "bare", ["bare"]) as bare,
         ):
             federation.start_all()
@@ -43,23 +41,12 @@ def run() -> dict[str, Any]:
             uvloop.run(create_nodes(federation.address(_DOMAIN), ids))
             for number in range(RUNS):
                 made = _requests(number, ids)
-                answered = uvloop.run(
-                    call_all(federation.address(_DOMAIN), SET_DESIRED_STATE, made, IN_FLIGHT)
-                )
+                answered = uvloop.run(call_all(federation.address(_DOMAIN), SET_DESIRED_STATE, made, IN_FLIGHT))
                 rates.append(len(made) / answered.took_s)
                 puts.append(uvloop.run(put_rate(bare.endpoint("bare"), values(PUTS), IN_FLIGHT)))
                 say(f"writes: {rates[-1]:,.0f} writes/s, raw puts {puts[-1]:,.0f}")
-    return report(
-        "writes",
-        "writes/s",
-        rates,
-        {f"raw etcd puts, {IN_FLIGHT} in flight": puts},
-        callers=IN_FLIGHT,
-    )
+    return report("writes", "writes/s", rates, {f"raw etcd puts, {IN_FLIGHT} in flight": puts}, callers=IN_FLIGHT)
 
 
 def _requests(run: int, ids: Sequence[str]) -> list[bytes]:
-    return [
-        declaration(ids[number % len(ids)], f"2.{run}.{number // len(ids)}")
-        for number in range(WRITES)
-    ]
+    return [declaration(ids[number % len(ids)], f"2.{run}.{number // len(ids)}") for number in range(WRITES)]

@@ -145,9 +145,7 @@ class _Zone:
         self._swarm.wait(lambda now: not now.live, WAIT_S)
         return began_s, self._leaderships()
 
-    def _measure_return(
-        self, began_s: float, expected_leaderships: int, starting: range = range(0)
-    ) -> Figures:
+    def _measure_return(self, began_s: float, expected_leaderships: int, starting: range = range(0)) -> Figures:
         before, before_cpu_s = self._swarm.counters(), cpu_s(self.leader)
         self._swarm.start(starting)
         is_linked = self.linked.wait_until_linked(began_s)

@@ -39,9 +39,7 @@ TRANSACTION_BYTES = 1024 * 1024
 class ZoneLogWriter:
     """Appends facts to a log that nobody else writes."""
 
-    def __init__(
-        self, state: FederationState, head: Head, identity: Identity, signer: Ed25519Signer
-    ) -> None:
+    def __init__(self, state: FederationState, head: Head, identity: Identity, signer: Ed25519Signer) -> None:
         self.state = state
         self.head = head
         self.events = 0
@@ -60,9 +58,7 @@ class ZoneLogWriter:
                 yield self._commit(large[at : at + LARGE_COMMIT_EVENTS])
 
     def _commit(self, batch: list[Fact]) -> tuple[int, bytes]:
-        proposal = Proposal(
-            self.state, self._identity, self._clock, self._signer, time.time_ns() // 1_000_000
-        )
+        proposal = Proposal(self.state, self._identity, self._clock, self._signer, time.time_ns() // 1_000_000)
         for fact in batch:
             write = proposal.write(
                 self._identity.domain,
@@ -83,12 +79,7 @@ class ZoneLogWriter:
 
 
 async def write_zone_log(
-    access: EtcdAccess,
-    prefix: str,
-    identity: Identity,
-    signer: Ed25519Signer,
-    root_key: bytes,
-    count: int,
+    access: EtcdAccess, prefix: str, identity: Identity, signer: Ed25519Signer, root_key: bytes, count: int
 ) -> ZoneLogWriter:
     """Appends `count` facts to a zone's log in etcd. Its controller must be stopped."""
     log = EtcdLog(access, prefix)

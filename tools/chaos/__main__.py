@@ -16,16 +16,7 @@ import click
 from souverix.client import ClientError
 from tools.chaos import checker
 from tools.chaos.cluster import Cluster
-from tools.chaos.history import (
-    Certified,
-    Contested,
-    Event,
-    Executed,
-    History,
-    Imported,
-    Injected,
-    select,
-)
+from tools.chaos.history import Certified, Contested, Event, Executed, History, Imported, Injected, select
 from tools.chaos.run import Run
 
 #: The properties that the bugs in `tools.chaos.planted` violate.
@@ -35,17 +26,10 @@ MAX_PRINTED_VIOLATIONS = 5
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
-    "--seed",
-    type=int,
-    default=lambda: random.randrange(1_000_000),
-    help="Selects the faults. Default: random.",
+    "--seed", type=int, default=lambda: random.randrange(1_000_000), help="Selects the faults. Default: random."
 )
 @click.option(
-    "--duration-s",
-    type=click.IntRange(min=0),
-    default=600,
-    show_default=True,
-    help="How long to inject faults.",
+    "--duration-s", type=click.IntRange(min=0), default=600, show_default=True, help="How long to inject faults."
 )
 @click.option("--planted", is_flag=True, help="Plant bugs, and succeed only if they are caught.")
 def main(seed: int, duration_s: int, planted: bool) -> None:
@@ -78,9 +62,7 @@ def main(seed: int, duration_s: int, planted: bool) -> None:
     shutil.rmtree(directory)
 
 
-def _print_verdict(
-    events: Sequence[Event], violations: Mapping[checker.Property, list[str]]
-) -> None:
+def _print_verdict(events: Sequence[Event], violations: Mapping[checker.Property, list[str]]) -> None:
     faults = Counter(each.kind for each in select(events, Injected))
     certificates = select(events, Certified)
     totals = [

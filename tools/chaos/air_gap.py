@@ -40,19 +40,14 @@ class AirGap:
         if sender == SITE:
             key = f"{SITE}-{next(self._numbers)}"
             request = CreatePolicyRequest(
-                request_id=key,
-                policy_id=key,
-                domain=SITE,
-                spec={"version": key, "tags": ["unused"]},
+                request_id=key, policy_id=key, domain=SITE, spec={"version": key, "tags": ["unused"]}
             )
             self._retry(lambda: self._cluster.call(SITE, request))
         policies = self._retry(lambda: list_policies(self._cluster, sender, domains))
 
         def write_files() -> tuple[str, ...]:
             directory = self._cluster.federation.directory / f"bundle-{next(self._numbers)}"
-            self._cluster.ctl(
-                sender, "bundle", "export", f"--to={recipient}", f"--out={directory}", *options
-            )
+            self._cluster.ctl(sender, "bundle", "export", f"--to={recipient}", f"--out={directory}", *options)
             return tuple(map(str, directory.iterdir()))
 
         return Bundle(recipient, self._retry(write_files), policies)
@@ -65,17 +60,11 @@ class AirGap:
     def deliver(self, bundle: Bundle) -> None:
         """Repeats an import until it succeeds, and records the policies that the recipient still lacks."""
         self._retry(lambda: self._import(bundle, timeout_s=60))
-        held = self._retry(
-            lambda: list_policies(self._cluster, bundle.recipient, {ROOT, REGION, SITE})
-        )
-        self._history.record(
-            Imported(bundle.recipient, tuple(sorted({*bundle.policies} - {*held})))
-        )
+        held = self._retry(lambda: list_policies(self._cluster, bundle.recipient, {ROOT, REGION, SITE}))
+        self._history.record(Imported(bundle.recipient, tuple(sorted({*bundle.policies} - {*held}))))
 
     def _import(self, bundle: Bundle, timeout_s: int) -> None:
-        self._cluster.ctl(
-            bundle.recipient, "bundle", "import", "--yes", *bundle.files, timeout_s=timeout_s
-        )
+        self._cluster.ctl(bundle.recipient, "bundle", "import", "--yes", *bundle.files, timeout_s=timeout_s)
 
     def revoke(self) -> None:
         """Revokes the site's controller, which does not know of it and keeps writing."""

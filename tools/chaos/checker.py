@@ -62,9 +62,7 @@ def _unprotected(events: Sequence[Event]) -> set[str]:
         elif isinstance(event, Restored):
             invoked = {each.key for each in select(events[:index], Invoked)}
             backed_up = _keys(events[:backup_index], Outcome.ACKNOWLEDGED)
-            unprotected.update(
-                key for key in invoked - backed_up if durable_at.get(key) == (event.domain,)
-            )
+            unprotected.update(key for key in invoked - backed_up if durable_at.get(key) == (event.domain,))
     return unprotected
 
 
@@ -123,10 +121,7 @@ def _is_site_revocation(kind: str, cause: str) -> bool:
 
 def divergences(events: Sequence[Event]) -> Iterator[str]:
     """All replicas of all levels hold the same policies, commands and streams, and all commands have finished."""
-    states = {
-        each.replica: {**each.policies, **each.commands, **each.streams}
-        for each in select(events, Snapshot)
-    }
+    states = {each.replica: {**each.policies, **each.commands, **each.streams} for each in select(events, Snapshot)}
     if len(states) < 2:
         yield "the history has no final states to compare"
     for key in sorted({key for state in states.values() for key in state}):
@@ -166,9 +161,7 @@ def open_alerts(events: Sequence[Event]) -> Iterator[str]:
 
 def missing_faults(events: Sequence[Event]) -> Iterator[str]:
     """Every kind of fault has been injected, and every other disruption has happened."""
-    injected = {
-        fault.kind for fault in select(events, Injected) if fault.target not in ETCD_MEMBERS
-    }
+    injected = {fault.kind for fault in select(events, Injected) if fault.target not in ETCD_MEMBERS}
     yield from (f"no {kind}" for kind in FaultKind if kind not in injected)
     if len(set(select(events, Elected))) < 2:
         yield "no failover"

@@ -25,16 +25,12 @@ PLANS = (
     DomainPlan(REGION, ROOT, kind="region", level="regional", replicas=3),
     DomainPlan(ZONE, REGION, log="sqlite"),
 )
-SITE_PLAN = DomainPlan(
-    SITE, REGION, level="autonomous", sync_mode="manual", air_gapped=True, log="sqlite"
-)
+SITE_PLAN = DomainPlan(SITE, REGION, level="autonomous", sync_mode="manual", air_gapped=True, log="sqlite")
 #: The name of each etcd member, by process name.
 _MEMBERS = {name: name.removesuffix("/etcd") for name in ETCD_MEMBERS}
 #: The domain and number of each connected replica, by process name.
 REPLICAS = {
-    f"{plan.domain}/r{number}": (plan.domain, number)
-    for plan in PLANS
-    for number in range(1, plan.replicas + 1)
+    f"{plan.domain}/r{number}": (plan.domain, number) for plan in PLANS for number in range(1, plan.replicas + 1)
 }
 
 #: The most scripts that an agent accepts. A script learns only its own name, so each command needs a separate name.
@@ -92,29 +88,21 @@ class Cluster:
             self._script.write_text(SCRIPT)
             self._script.chmod(0o755)
             self._script.with_suffix(".log").touch()
-            federation.etcd_addresses[REGION] = list(
-                map(federation.etcd_endpoint, _MEMBERS.values())
-            )
+            federation.etcd_addresses[REGION] = list(map(federation.etcd_endpoint, _MEMBERS.values()))
             for member in ETCD_MEMBERS:
                 self.start(member)
             for plan in PLANS:
                 domain = plan.domain
-                federation.configure(
-                    domain, f"[ca]\nmachine_lifetime_h = {life_h}\ncontroller_lifetime_h = {life_h}"
-                )
+                federation.configure(domain, f"[ca]\nmachine_lifetime_h = {life_h}\ncontroller_lifetime_h = {life_h}")
                 if plan.parent:
-                    federation.parent_addresses[plan.controller] = link(
-                        domain, federation.addresses(plan.parent)
-                    )
+                    federation.parent_addresses[plan.controller] = link(domain, federation.addresses(plan.parent))
                 for name, number in replicas_of(domain).items():
                     federation.install(domain, number)
                     if plan.log == "etcd":
                         endpoints = link(name, federation.etcd_addresses[domain])
                         for member, proxy in zip(ETCD_MEMBERS, self.links[name], strict=True):
                             self.links.setdefault(member, []).append(proxy)
-                        federation.configure_replica(
-                            domain, number, f"log.endpoints = {json.dumps(endpoints)}"
-                        )
+                        federation.configure_replica(domain, number, f"log.endpoints = {json.dumps(endpoints)}")
                     self.start(name)
                     federation.wait_for_authority(domain, PATIENCE_S, number)
             federation.start_controller(SITE)
@@ -135,17 +123,13 @@ class Cluster:
     def _start_agent(self, domain: str) -> None:
         federation, node = self.federation, NODES[domain]
         settings = {
-            "enrollment": [
-                federation.enrollment_address(domain, n) for n in replicas_of(domain).values()
-            ],
+            "enrollment": [federation.enrollment_address(domain, n) for n in replicas_of(domain).values()],
             "scripts": {command_key(node, n): str(self._script) for n in range(COMMANDS_PER_NODE)},
         }
         config = federation.directory / f"{node}.toml"
         config.write_text(tomlkit.dumps(settings))
         server = ",".join(proxy.endpoint for proxy in self.links[f"agent/{node}"])
-        federation.start_agent(
-            domain, node, f"--config={config}", server=server, module=self._agent_module
-        )
+        federation.start_agent(domain, node, f"--config={config}", server=server, module=self._agent_module)
 
     def client(self, replica: str) -> Client:
         """Returns an administrator's client for reading from one replica. It does not retry."""
@@ -167,11 +151,8 @@ class Cluster:
     def certificate_directories(self) -> dict[str, Path]:
         """Returns where each replica and node keeps its certificate."""
         federation = self.federation
-        return {
-            name: federation.data_dir(*replica) / "keys" for name, replica in REPLICAS.items()
-        } | {
-            node: federation.certificates.leaf_path(domain, Kind.NODE, node)
-            for domain, node in NODES.items()
+        return {name: federation.data_dir(*replica) / "keys" for name, replica in REPLICAS.items()} | {
+            node: federation.certificates.leaf_path(domain, Kind.NODE, node) for domain, node in NODES.items()
         }
 
     def executions(self) -> list[str]:
@@ -185,9 +166,7 @@ class Cluster:
     def destroy(self, domain: str) -> None:
         """Kills a domain's replicas and etcd, and deletes their data. Only the configuration remains."""
         federation = self.federation
-        directories = {
-            name: federation.data_dir(domain, n) for name, n in replicas_of(domain).items()
-        }
+        directories = {name: federation.data_dir(domain, n) for name, n in replicas_of(domain).items()}
         if domain == REGION:
             for name, member in _MEMBERS.items():
                 directories[name] = federation.directory / f"{member}-etcd"

@@ -16,11 +16,7 @@ def create_conflict(cluster: Cluster, history: History, retry: Retry) -> None:
     """Edits a new policy on both sides of a partition. Both edits have a copy that survives any restore."""
     key = f"contested-{len(select(history.events(), Contested))}"
     create = CreatePolicyRequest(
-        request_id=f"{key}-creation",
-        policy_id=key,
-        domain=ZONE,
-        spec={"tags": ["unused"]},
-        durable_at=ROOT,
+        request_id=f"{key}-creation", policy_id=key, domain=ZONE, spec={"tags": ["unused"]}, durable_at=ROOT
     )
     retry(partial(cluster.call, ZONE, create))
     with ExitStack() as undo:
@@ -28,13 +24,8 @@ def create_conflict(cluster: Cluster, history: History, retry: Retry) -> None:
             proxy.cut()
             undo.callback(proxy.heal)
         for domain, durable_at in ((ZONE, ""), (REGION, ROOT)):
-            policy = {
-                "name": f"domains/{ZONE}/policies/{key}",
-                "spec": {"version": domain, "tags": ["unused"]},
-            }
-            update = UpdatePolicyRequest(
-                request_id=f"{key}-{domain}", policy=policy, durable_at=durable_at
-            )
+            policy = {"name": f"domains/{ZONE}/policies/{key}", "spec": {"version": domain, "tags": ["unused"]}}
+            update = UpdatePolicyRequest(request_id=f"{key}-{domain}", policy=policy, durable_at=durable_at)
             retry(partial(cluster.call, domain, update))
     history.record(Contested(key, versions=(REGION, ZONE), chosen=ZONE))
 

@@ -12,14 +12,7 @@ from souverix.client import Client
 from souverix.trust.ca import issue_time
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import TrustFiles
-from souverix.v1 import (
-    attention_pb2,
-    command_pb2,
-    conflict_pb2,
-    controller_pb2,
-    policy_pb2,
-    stream_pb2,
-)
+from souverix.v1 import attention_pb2, command_pb2, conflict_pb2, controller_pb2, policy_pb2, stream_pb2
 from tools.chaos.cluster import Cluster, replicas_of
 from tools.chaos.history import Certified, Executed, History, Snapshot
 from tools.chaos.schedule import ROOT, SITE, ZONE
@@ -40,19 +33,14 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         controllers = client.fetch_all(controller_pb2.ListControllersRequest()).controllers
     site_policies = tuple(sorted(each.id for each in policies if each.domain == SITE))
     alerts = [
-        (
-            attention_pb2.AttentionKind.Name(item.kind).removeprefix("ATTENTION_KIND_"),
-            f"{item.resource}: {item.cause}",
-        )
+        (attention_pb2.AttentionKind.Name(item.kind).removeprefix("ATTENTION_KIND_"), f"{item.resource}: {item.cause}")
         for item in attention.items
     ]
     if not attention.complete:
         alerts.append(("UNKNOWN", "the attention queue is incomplete"))
     return Snapshot(
         replica,
-        policies={
-            each.id: f"{each.spec.version} {each.etag}" for each in policies if each.domain != SITE
-        },
+        policies={each.id: f"{each.spec.version} {each.etag}" for each in policies if each.domain != SITE},
         commands={each.action.run_script.script: _delivery_state(each) for each in commands},
         streams={
             _stream_name(each): f"{each.applied} {each.chain_hash}"
@@ -76,9 +64,7 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
     )
 
 
-def list_policies(
-    cluster: Cluster, controller_domain: str, domains: Container[str]
-) -> tuple[str, ...]:
+def list_policies(cluster: Cluster, controller_domain: str, domains: Container[str]) -> tuple[str, ...]:
     """Returns the sorted keys of the policies in `domains` that any replica of a controller has. Raises `ApiError`."""
     keys: set[str] = set()
     # The site's own administrator cannot list the policies of its ancestors, and the root's administrator rejects

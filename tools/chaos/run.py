@@ -46,11 +46,7 @@ from tools.lab.link_proxy import LinkProxy
 
 T = TypeVar("T")
 
-_PARTITIONS = {
-    "reset": LinkProxy.cut,
-    "stall": LinkProxy.stall,
-    "drop replies": LinkProxy.swallow_replies,
-}
+_PARTITIONS = {"reset": LinkProxy.cut, "stall": LinkProxy.stall, "drop replies": LinkProxy.swallow_replies}
 _PROGRESS_INTERVAL_S = 30
 #: The properties that hold only some time after the load has stopped.
 _AT_REST = (checker.divergences, checker.open_alerts, checker.unverified_peers)
@@ -71,13 +67,8 @@ class Run:
     def execute(self) -> None:
         """Runs to the end. Raises `TimeoutError` if progress stops, and `AssertionError` if a process fails."""
         life_s = max(45, self._duration_s / 6)
-        self._report(
-            f"starting {len(REPLICAS)} replicas and {len(NODES)} agents; certificates last {life_s:.0f} s"
-        )
-        with (
-            self._cluster.running(life_s),
-            self._background(partial(watch_disks, self._cluster, self._history)),
-        ):
+        self._report(f"starting {len(REPLICAS)} replicas and {len(NODES)} agents; certificates last {life_s:.0f} s")
+        with self._cluster.running(life_s), self._background(partial(watch_disks, self._cluster, self._history)):
             writers = workload.writers(self._cluster, self._seed, self._duration_s)
             with self._background(*(partial(each.run, self._history) for each in writers)):
                 self._wait(self._idle_nodes)
@@ -180,9 +171,7 @@ class Run:
             cluster.destroy(domain)
         cluster.restore(domain)
         others = self._snapshots([name for name in REPLICAS if name not in replicas_of(domain)])
-        self._history.record(
-            Restored(domain, tuple(sorted({key for each in others for key in each.keys})))
-        )
+        self._history.record(Restored(domain, tuple(sorted({key for each in others for key in each.keys}))))
         for name in replicas_of(domain):
             cluster.start(name)
         # Any other controller leaves recovery mode by catching up with its parent.
@@ -206,9 +195,7 @@ class Run:
         self._history.record(Healed())
         self._await_writes()
         outcomes = Counter(each.outcome for each in select(self._history.events(), Completed))
-        self._report(
-            "  healed; writes so far: " + ", ".join(f"{outcomes[each]} {each}" for each in Outcome)
-        )
+        self._report("  healed; writes so far: " + ", ".join(f"{outcomes[each]} {each}" for each in Outcome))
 
     def _await_writes(self) -> None:
         """Waits until the controller of every level has acknowledged a new write."""

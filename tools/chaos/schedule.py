@@ -72,9 +72,7 @@ def steps(seed: int) -> Iterator[Step]:
         yield step(Fault(kind, LEADER), other, member_fault, awaits_failover=True)
 
     faults = [
-        Fault(kind, target)
-        for kind in FaultKind
-        for target in (LINKS if kind is FaultKind.PARTITION else PROCESSES)
+        Fault(kind, target) for kind in FaultKind for target in (LINKS if kind is FaultKind.PARTITION else PROCESSES)
     ]
     while True:
         deck = rng.sample(faults, len(faults))

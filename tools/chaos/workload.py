@@ -103,9 +103,7 @@ def _grpcurl(context: Context) -> Iterator[Send]:
         if result.returncode < GRPCURL_STATUS_OFFSET:
             raise ApiError(grpc.StatusCode.UNAVAILABLE, result.stderr, method, address)
         status = json_format.Parse(result.stderr, status_pb2.Status(), ignore_unknown_fields=True)
-        raise ApiError(
-            _CODES[status.code], status.message, method, address, status.SerializeToString()
-        )
+        raise ApiError(_CODES[status.code], status.message, method, address, status.SerializeToString())
 
     yield send
 
@@ -123,9 +121,7 @@ class Writer:
         """Sends requests until `stop` is set, and records them in `history`."""
         with self.connection as send:
             for request in self.requests:
-                history.record(
-                    Invoked(request.request_id, self.name, isinstance(request, IssueCommandRequest))
-                )
+                history.record(Invoked(request.request_id, self.name, isinstance(request, IssueCommandRequest)))
                 history.record(_complete(send, request))
                 if stop.wait(self.interval_s):
                     return
@@ -136,9 +132,7 @@ def _complete(send: Send, request: Request) -> Completed:
         return Completed(request.request_id, Outcome.ACKNOWLEDGED, tuple(send(request)))
     except ApiError as error:
         outcome = Outcome.UNKNOWN if error.outcome_unknown else Outcome.FAILED
-        return Completed(
-            request.request_id, outcome, error=f"{error.code.name} {error.reason}: {error}"
-        )
+        return Completed(request.request_id, outcome, error=f"{error.code.name} {error.reason}: {error}")
 
 
 def writers(cluster: Cluster, seed: int, duration_s: float) -> Iterator[Writer]:

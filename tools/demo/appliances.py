@@ -41,9 +41,7 @@ class ApplianceHost(SyntheticHost):
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity:
         """Returns the identity that the firmware reports."""
-        return supply_chain_pb2.HardwareIdentity(
-            manufacturer="Example Systems", model=MODEL, serial=self._serial
-        )
+        return supply_chain_pb2.HardwareIdentity(manufacturer="Example Systems", model=MODEL, serial=self._serial)
 
     def delivery_record(self) -> supply_chain_pb2.HardwareIdentity:
         """Returns the identity that an operator registers from the manufacturer's delivery note."""
@@ -68,10 +66,7 @@ class Appliance:
         self.dial = new_dialler(self._certificate)
 
     def create_agent(
-        self,
-        settings: Settings,
-        dial: Dialler,
-        describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
+        self, settings: Settings, dial: Dialler, describe: Callable[[node_pb2.ActualState], None] = lambda state: None
     ) -> Agent:
         """Returns an agent that resumes from the node's stored state. `describe` adds to its reports."""
         source = partial(download, settings.controllers, self._certificate.agent_tls)

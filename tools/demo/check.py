@@ -95,9 +95,7 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
 
 
 def _check_sample_data(demo: Demo) -> None:
-    summaries = domain_pb2.ListDomainsRequest(
-        domain=ROOT, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY
-    )
+    summaries = domain_pb2.ListDomainsRequest(domain=ROOT, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     with demo.federation.client(ROOT, VIEWER) as client:
         domains = client.fetch_all(summaries).domains
     heat_map = {domain.id: count_drifting(domain, "configuration") for domain in domains}
@@ -123,9 +121,7 @@ def _check_pair(client: Client) -> None:
     zone = client.call(domain_pb2.GetDomainRequest(name=f"domains/{ZONE}")).domain
     active, standby = _get_node(client, ACTIVE), _get_node(client, STANDBY)
     label = zone.spec.redundancy_groups.label
-    assert active.spec.labels[label] == standby.spec.labels[label] != "", (
-        "there is no redundant pair"
-    )
+    assert active.spec.labels[label] == standby.spec.labels[label] != "", "there is no redundant pair"
 
     request = graph_pb2.ListRelationshipsRequest(domain=ZONE, types=[graph_pb2.EDGE_TYPE_SIGNALING])
     specs = [relationship.spec for relationship in client.fetch_all(request).relationships]
@@ -210,7 +206,5 @@ def _run(command: str, variables: Path) -> str:
                     output += chunk
         errors.seek(0)
         text = output.decode().replace("\r\n", "\n")
-        assert shell.returncode == 0, (
-            f"$ {command}\n{text}{errors.read()}exit code {shell.returncode}"
-        )
+        assert shell.returncode == 0, f"$ {command}\n{text}{errors.read()}exit code {shell.returncode}"
     return text

@@ -25,9 +25,7 @@ def main(path: str, action: str) -> None:
         try:
             connection.connect(path)
         except OSError as error:
-            raise click.ClickException(
-                "this demo has stopped; run `make demo`, then `. build/demo.env`"
-            ) from error
+            raise click.ClickException("this demo has stopped; run `make demo`, then `. build/demo.env`") from error
         connection.sendall(f"{action}\n".encode())
         for line in connection.makefile():
             if line.strip() == SUCCESS:

@@ -163,10 +163,7 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
     `log` is "etcd" or "sqlite". Raises `TimeoutError` or `AssertionError` if a controller fails to start.
     """
     # The zone's second replica is only configured here. The first failover starts it.
-    plans = [
-        replace(plan, log=log, replicas=2 if (plan.domain, log) == (ZONE, "etcd") else 1)
-        for plan in TREE
-    ]
+    plans = [replace(plan, log=log, replicas=2 if (plan.domain, log) == (ZONE, "etcd") else 1) for plan in TREE]
     federation = LocalFederation(
         directory,
         plans,
@@ -185,9 +182,7 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
             # The console loads while the root starts. Every other controller has to wait for its parent.
             root = federation.context(ROOT)
             cli = [sys.executable, "-P", "-m", "souverix.cli.main"]
-            federation.start_program(
-                "console", [*cli, "--server", root.server, "--tls", root.tls, "console"]
-            )
+            federation.start_program("console", [*cli, "--server", root.server, "--tls", root.tls, "console"])
             for plan in plans:
                 federation.start_controller(plan.domain)
             yield Demo(federation, uplink)

@@ -27,10 +27,7 @@ GOOD_VERSION, BAD_VERSION = "4.1.0", "4.2.0"
 FAILURE = "the SIP listener cannot bind port 5060"
 
 #: A release consists of its health check. With `final=yes`, the node rolls back without waiting for a recovery.
-_HEALTH_CHECKS = {
-    GOOD_VERSION: "exit 0\n",
-    BAD_VERSION: f"echo final=yes\necho {FAILURE}\nexit 1\n",
-}
+_HEALTH_CHECKS = {GOOD_VERSION: "exit 0\n", BAD_VERSION: f"echo final=yes\necho {FAILURE}\nexit 1\n"}
 CHECK_COMMAND = "test ! -e current || sh current/check"
 
 _PROVENANCE_TYPE = "https://slsa.dev/provenance/v1"
@@ -52,9 +49,7 @@ class Signers:
 
     def supply_policy(self) -> artifact_pb2.SupplyPolicySpec:
         """Returns a policy that trusts both signers."""
-        build_key = self._build_key.public_key().public_bytes(
-            Encoding.PEM, PublicFormat.SubjectPublicKeyInfo
-        )
+        build_key = self._build_key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
         build_system = artifact_pb2.TrustedSigner(
             name="build-system",
             public_key_pem=build_key.decode(),
@@ -98,9 +93,7 @@ class Signers:
         sbom = {
             "bomFormat": "CycloneDX",
             "specVersion": "1.5",
-            "metadata": {
-                "component": {"type": "application", "name": COMPONENT, "version": version}
-            },
+            "metadata": {"component": {"type": "application", "name": COMPONENT, "version": version}},
             "components": [{"type": "library", **library}],
         }
         files = (

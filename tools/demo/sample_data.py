@@ -97,9 +97,7 @@ def _publish_releases(demo: Demo) -> None:
     """Requires attestation in the zone, publishes signed firmware and software, and deploys the good version."""
     ctl(f"--context {ZONE} set attestation-policy {ZONE} --pin kernel --pin os.release")
     signers = Signers()
-    policy = artifact_pb2.SupplyPolicy(
-        name=f"domains/{ZONE}/supply-policy", spec=signers.supply_policy()
-    )
+    policy = artifact_pb2.SupplyPolicy(name=f"domains/{ZONE}/supply-policy", spec=signers.supply_policy())
     with demo.federation.client(ZONE) as client:
         client.call(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
         client.call(
@@ -122,13 +120,9 @@ def _publish_releases(demo: Demo) -> None:
 def _create_relationships(demo: Demo) -> None:
     with demo.federation.client(ZONE) as client:
         for source, target in SIGNALLING:
-            spec = graph_pb2.RelationshipSpec(
-                from_node=source, to_node=target, type=graph_pb2.EDGE_TYPE_SIGNALING
-            )
+            spec = graph_pb2.RelationshipSpec(from_node=source, to_node=target, type=graph_pb2.EDGE_TYPE_SIGNALING)
             client.call(
-                graph_pb2.CreateRelationshipRequest(
-                    domain=ZONE, relationship_id=f"{source}-to-{target}", spec=spec
-                )
+                graph_pb2.CreateRelationshipRequest(domain=ZONE, relationship_id=f"{source}-to-{target}", spec=spec)
             )
 
 
@@ -157,10 +151,7 @@ def _cause_drift(demo: Demo, zone: str) -> None:
 def _wait_for_no_nodes(demo: Demo, domain: str, node_filter: str) -> None:
     request = node_pb2.ListNodesRequest(domain=domain, filter=node_filter)
     with demo.federation.client(domain) as client:
-        wait_until(
-            lambda: not client.fetch_all(request).nodes,
-            f"no node at {domain} to match {node_filter}",
-        )
+        wait_until(lambda: not client.fetch_all(request).nodes, f"no node at {domain} to match {node_filter}")
 
 
 def _carry_bundle(demo: Demo, source: str, destination: str) -> None:
@@ -171,14 +162,9 @@ def _carry_bundle(demo: Demo, source: str, destination: str) -> None:
 
 
 def _wait_for_reports(demo: Demo, domain: str, count: int) -> None:
-    request = node_pb2.ListNodesRequest(
-        domain=domain, include_subtree=True, filter="phase != PROVISIONING"
-    )
+    request = node_pb2.ListNodesRequest(domain=domain, include_subtree=True, filter="phase != PROVISIONING")
     with demo.federation.client(domain) as client:
-        wait_until(
-            lambda: len(client.fetch_all(request).nodes) == count,
-            f"reports from {count} nodes at {domain}",
-        )
+        wait_until(lambda: len(client.fetch_all(request).nodes) == count, f"reports from {count} nodes at {domain}")
 
 
 def _write_advisory(directory: Path) -> Path:
@@ -191,9 +177,7 @@ def _write_advisory(directory: Path) -> Path:
         "affected": [
             {
                 "package": {"ecosystem": "PyPI", "name": "souverix-control-plane"},
-                "ranges": [
-                    {"type": "ECOSYSTEM", "events": [{"introduced": "2.0.0"}, {"fixed": "2.1.0"}]}
-                ],
+                "ranges": [{"type": "ECOSYSTEM", "events": [{"introduced": "2.0.0"}, {"fixed": "2.1.0"}]}],
             }
         ],
     }

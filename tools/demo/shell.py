@@ -32,9 +32,7 @@ def locked_env_file() -> Iterator[IO[str]]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise click.ClickException(
-                "a demo is already running in this clone; stop it first"
-            ) from None
+            raise click.ClickException("a demo is already running in this clone; stop it first") from None
         file.truncate(0)
         try:
             yield file
@@ -47,9 +45,7 @@ def write_contexts(demo: Demo) -> Path:
     federation = demo.federation
     contexts = {plan.domain: federation.context(plan.domain) for plan in federation.plans}
     contexts |= {user: federation.context(ROOT, user) for user in (VIEWER, COLLEAGUE)}
-    tables = {
-        name: {"server": context.server, "tls": context.tls} for name, context in contexts.items()
-    }
+    tables = {name: {"server": context.server, "tls": context.tls} for name, context in contexts.items()}
     path = federation.directory / "contexts.toml"
     path.write_text(tomlkit.dumps({"default": ROOT, "contexts": tables}))
     return path

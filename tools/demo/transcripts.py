@@ -33,8 +33,7 @@ class Step:
         A step that shows no output matches any.
         """
         pattern = "".join(
-            r"(?:.*\n)*" if line == ELLIPSIS else re.escape(f"{line}\n")
-            for line in _normalized(self.shown or ELLIPSIS)
+            r"(?:.*\n)*" if line == ELLIPSIS else re.escape(f"{line}\n") for line in _normalized(self.shown or ELLIPSIS)
         )
         return bool(re.fullmatch(pattern, "".join(f"{line}\n" for line in _normalized(output))))
 
@@ -43,9 +42,7 @@ def sessions_in(markdown: str) -> list[list[Step]]:
     """Returns the steps of each `console` block. A command starts with "$ ", and a backslash continues it."""
     step = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
     blocks = re.findall(r"^```console\n(.*?)^```", markdown, re.DOTALL | re.MULTILINE)
-    return [
-        [Step(command, shown.strip()) for command, shown in step.findall(block)] for block in blocks
-    ]
+    return [[Step(command, shown.strip()) for command, shown in step.findall(block)] for block in blocks]
 
 
 def _normalized(text: str) -> list[str]:

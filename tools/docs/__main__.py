@@ -15,10 +15,7 @@ BUILD = ROOT / "build" / "docs"
 #: Scripts that the theme would load from the internet: npm package -> path in the package -> name in the site.
 SCRIPTS = {
     "mermaid@12.4.1": {"dist/mermaid.min.js": "mermaid.min.js", "LICENSE": "mermaid.LICENSE"},
-    "iframe-worker@1.0.4": {
-        "shim/index.js": "iframe-worker.js",
-        "LICENSE": "iframe-worker.LICENSE",
-    },
+    "iframe-worker@1.0.4": {"shim/index.js": "iframe-worker.js", "LICENSE": "iframe-worker.LICENSE"},
 }
 
 
@@ -32,9 +29,7 @@ def main() -> int:
     # Zensical reads and writes only below the directory of its configuration.
     shutil.copy(DOCS / "mkdocs.yml", BUILD)
     shutil.copytree(DOCS / "theme", BUILD / "theme")
-    built = subprocess.run(
-        [sys.executable, "-P", "-m", "zensical", "build", "--strict"], cwd=BUILD, check=False
-    )
+    built = subprocess.run([sys.executable, "-P", "-m", "zensical", "build", "--strict"], cwd=BUILD, check=False)
     if built.returncode == 0:
         print(f"Open {(BUILD / 'site' / 'index.html').as_uri()}")
     return built.returncode

@@ -51,10 +51,7 @@ SCOPES = {
     options_pb2.SCOPE_INHERITED: " in the domain or a descendant",
 }
 
-BEHAVIORS = {
-    field_behavior_pb2.REQUIRED: "Required.",
-    field_behavior_pb2.OUTPUT_ONLY: "Output only.",
-}
+BEHAVIORS = {field_behavior_pb2.REQUIRED: "Required.", field_behavior_pb2.OUTPUT_ONLY: "Output only."}
 
 _SCALARS = {
     number: name.removeprefix("TYPE_").lower()
@@ -107,9 +104,7 @@ def compile_contract() -> Contract:
         subprocess.run(command, check=True, timeout=COMPILE_LIMIT_S, env=environment)
         files = FileDescriptorSet.FromString(target.read_bytes()).file
     file_of = {
-        f".{file.package}.{name}": file
-        for file in files
-        for name in _type_names(file.message_type, file.enum_type)
+        f".{file.package}.{name}": file for file in files for name in _type_names(file.message_type, file.enum_type)
     }
     return Contract(list(files), file_of)
 
@@ -144,10 +139,7 @@ def _index(contract: Contract) -> str:
         "See the [API guide](../../use/api.md) for an introduction and examples.",
         "",
         "The *Caller* column shows the minimum RBAC role that a method requires. The role must apply to the",
-        (
-            "request's domain, unless stated otherwise. Some methods can be called only by controllers, "
-            "nodes, relays,"
-        ),
+        ("request's domain, unless stated otherwise. Some methods can be called only by controllers, nodes, relays,"),
         "or newcomers (machines that do not have a certificate yet).",
         "",
         "| Package | Page | Service |",
@@ -175,11 +167,7 @@ def _file_page(contract: Contract, file: FileDescriptorProto) -> Iterator[str]:
 
 
 def _service(
-    contract: Contract,
-    file: FileDescriptorProto,
-    service: ServiceDescriptorProto,
-    comments: Comments,
-    path: Path_,
+    contract: Contract, file: FileDescriptorProto, service: ServiceDescriptorProto, comments: Comments, path: Path_
 ) -> Iterator[str]:
     yield from ["", f"## {service.name}", "", comments[path], ""]
     yield from ["| Method | Caller | Request | Response | Description |", "|---|---|---|---|---|"]
@@ -244,10 +232,7 @@ def _enum(enum: EnumDescriptorProto, comments: Comments, path: Path_, within: st
 
 
 def _type(
-    contract: Contract,
-    file: FileDescriptorProto,
-    field: FieldDescriptorProto,
-    entries: Mapping[str, DescriptorProto],
+    contract: Contract, file: FileDescriptorProto, field: FieldDescriptorProto, entries: Mapping[str, DescriptorProto]
 ) -> str:
     entry = entries.get(field.type_name.rpartition(".")[2])
     if entry is not None:

@@ -29,19 +29,14 @@ WIDTH = 96
 
 def pages() -> dict[str, str]:
     """Returns the text of each page, by its file name."""
-    rows = [
-        (f"[`{name}`]({name}.md)", escape(program.get_short_help_str(WIDTH)))
-        for name, program in PROGRAMS.items()
-    ]
+    rows = [(f"[`{name}`]({name}.md)", escape(program.get_short_help_str(WIDTH))) for name, program in PROGRAMS.items()]
     return {
         "README.md": f"# Commands\n\n{table(('Command', 'Description'), rows)}",
         **{f"{name}.md": _page(name, program) for name, program in PROGRAMS.items()},
     }
 
 
-def contexts(
-    command: click.Command, name: str, parent: click.Context | None = None
-) -> Iterator[click.Context]:
+def contexts(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[click.Context]:
     """Yields the context of a command, then those of all commands below it that are not hidden."""
     settings = {**command.context_settings, "terminal_width": WIDTH, "max_content_width": WIDTH}
     context = command.context_class(command, parent, name, **settings)
@@ -57,7 +52,5 @@ def _page(name: str, program: click.Command) -> str:
     sections = []
     for context in contexts(program, name):
         level = min(len(context.command_path.split()), 3)
-        sections.append(
-            f"{'#' * level} {context.command_path}\n\n```text\n{context.get_help()}\n```\n"
-        )
+        sections.append(f"{'#' * level} {context.command_path}\n\n```text\n{context.get_help()}\n```\n")
     return "\n".join(sections)

@@ -18,13 +18,7 @@ For problems other than failed requests, see [Troubleshooting](../operate/troubl
 """
 
 #: The code whose errors reach callers.
-FOLDERS = (
-    "controller",
-    "federation",
-    "souverix/formats/bundle",
-    "souverix/payloads",
-    "souverix/trust",
-)
+FOLDERS = ("controller", "federation", "souverix/formats/bundle", "souverix/payloads", "souverix/trust")
 
 #: Modules that declare reasons. Others only pass them to the errors that they raise.
 _DECLARING = re.compile(r"(errors|exceptions|status)\.py")
@@ -63,9 +57,7 @@ def _arguments_of_errors(module: ast.Module) -> Iterator[ast.expr]:
     """Yields the arguments of the calls that make an error for a caller."""
     for node in ast.walk(module):
         match node:
-            case ast.Call(
-                ast.Name("ServiceError" | "EnrollmentRejected" | "CertificateRequestRejected"), args
-            ):
+            case ast.Call(ast.Name("ServiceError" | "EnrollmentRejected" | "CertificateRequestRejected"), args):
                 yield from args
             case ast.Call(_, [ast.Attribute(ast.Attribute(attr="StatusCode")), *args]):
                 yield from args

@@ -20,34 +20,16 @@ marks a variable part of a message.
 #: Title of a section -> folders of the code, and the format of its lines.
 PROGRAMS = {
     "Controller": (
-        (
-            "controller",
-            "souverix/payloads",
-            "souverix/tasks.py",
-            "souverix/telemetry",
-            "souverix/tunnels",
-        ),
-        (
-            "Each line is a JSON object with the keys `time`, `level`, `logger` and `message`, plus the "
-            "listed fields."
-        ),
+        ("controller", "souverix/payloads", "souverix/tasks.py", "souverix/telemetry", "souverix/tunnels"),
+        ("Each line is a JSON object with the keys `time`, `level`, `logger` and `message`, plus the listed fields."),
     ),
-    "Agent and relay": (
-        ("souverix/node",),
-        "Each line has the form `time level event key=value …`.",
-    ),
+    "Agent and relay": (("souverix/node",), "Each line has the form `time level event key=value …`."),
     "Console": (("souverix/console",), "Each line is plain text."),
     "Kafka exporter": (("souverix/export",), "Each line has the form `time level message`."),
 }
 
 #: Method of a logger -> level. The most severe level is listed first.
-LEVELS = {
-    "exception": "error",
-    "error": "error",
-    "warning": "warning",
-    "info": "info",
-    "log": "varies",
-}
+LEVELS = {"exception": "error", "error": "error", "warning": "warning", "info": "info", "log": "varies"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +51,7 @@ def page() -> str:
         for line in log_lines(*folders):
             fields.setdefault((line.level, line.message), set()).update(line.fields)
         if stale := advice.keys() - {message for _, message in fields}:
-            raise ValueError(
-                f"log-lines.toml lists messages that are not in the code: {sorted(stale)}"
-            )
+            raise ValueError(f"log-lines.toml lists messages that are not in the code: {sorted(stale)}")
         sections += [f"## {title}\n", f"{about}\n"]
         for level in dict.fromkeys(LEVELS.values()):
             rows = [

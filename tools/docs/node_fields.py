@@ -17,10 +17,7 @@ You can use these fields to [filter, sort and count nodes](queries.md). Refer to
 
 def page() -> str:
     """Returns the page."""
-    rows = [
-        (f"`{field.path}`", ", ".join(f"`{name}`" for name in field.names), _values(field))
-        for field in FIELDS
-    ]
+    rows = [(f"`{field.path}`", ", ".join(f"`{name}`" for name in field.names), _values(field)) for field in FIELDS]
     return "\n".join([HEAD, table(("Field", "Short name", "Type"), sorted(rows))])
 
 

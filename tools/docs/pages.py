@@ -6,17 +6,7 @@ import re
 import shutil
 from pathlib import Path
 
-from tools.docs import (
-    api,
-    attention_kinds,
-    commands,
-    errors,
-    log_lines,
-    metrics,
-    node_fields,
-    settings,
-    state_machines,
-)
+from tools.docs import api, attention_kinds, commands, errors, log_lines, metrics, node_fields, settings, state_machines
 from tools.docs.sources import DOCS
 
 _REFERENCE_LINK = re.compile(r'generated\.md#[\w-]+ "([^"]+)"\)')

@@ -30,9 +30,7 @@ in seconds. `souverixctl` is configured with [flags, environment variables and c
 def page() -> str:
     """Returns the page."""
     options: dict[str | None, str] = {
-        option.name: f", `{option.opts[0]}`"
-        for option in relay.params
-        if isinstance(option, click.Option)
+        option.name: f", `{option.opts[0]}`" for option in relay.params if isinstance(option, click.Option)
     }
     return "\n".join(
         [
@@ -59,12 +57,7 @@ def _section(
     `options` has the command line options, by setting.
     """
     hints, comments = get_type_hints(kind, include_extras=True), _comments(kind)
-    common = {
-        f.name
-        for b in kind.__bases__
-        if is_dataclass(b) and issubclass(outer, b)
-        for f in fields(b)
-    }
+    common = {f.name for b in kind.__bases__ if is_dataclass(b) and issubclass(outer, b) for f in fields(b)}
     rows: list[str] = []
     inner: list[str] = []
     for field in fields(kind):
@@ -79,13 +72,7 @@ def _section(
             rows.append(f"| {setting} | {value} | {_default(field)} | {comment} |")
     doc = " ".join((kind.__doc__ or "").split())
     yield from (heading, "", f"{doc} {about}".strip(), "")
-    yield from (
-        "| Setting | Type | Default | Description |",
-        "|---|---|---|---|",
-        *rows,
-        "",
-        *inner,
-    )
+    yield from ("| Setting | Type | Default | Description |", "|---|---|---|---|", *rows, "", *inner)
 
 
 def _accepted(hint: object) -> str:

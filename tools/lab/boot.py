@@ -92,9 +92,7 @@ def secure_boot_event(*, is_on: bool) -> Event:
     return event(7, EV_EFI_VARIABLE_DRIVER_CONFIG, data)
 
 
-def boot_events(
-    kernel: str = KERNEL, *, secure_boot: bool = True, directory: Path | None = None
-) -> list[Event]:
+def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Path | None = None) -> list[Event]:
     """Returns the events of a boot of Linux, with the programs in a directory, or with invented ones."""
     names = (*LOADERS, kernel)
     images = [(directory / each).read_bytes() if directory else efi_image(each) for each in names]
@@ -124,8 +122,7 @@ def log_of(events: Iterable[Event]) -> bytes:
     spec = b"Spec ID Event03\0" + struct.pack("<I4BIHHB", 0, 0, 2, 0, 2, 1, _SHA256, 32, 0)
     header = struct.pack("<II20xI", 0, EV_NO_ACTION, len(spec)) + spec
     return header + b"".join(
-        struct.pack("<IIIH32sI", pcr, type, 1, _SHA256, digest, len(data)) + data
-        for pcr, type, digest, data in events
+        struct.pack("<IIIH32sI", pcr, type, 1, _SHA256, digest, len(data)) + data for pcr, type, digest, data in events
     )
 
 
@@ -183,9 +180,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for name in (*LOADERS, given.kernel):
             if not (directory / name).exists():
                 (directory / name).write_bytes(efi_image(name))
-        events = boot_events(
-            given.kernel, secure_boot=not given.no_secure_boot, directory=directory
-        )
+        events = boot_events(given.kernel, secure_boot=not given.no_secure_boot, directory=directory)
         boot(given.tpm, directory / "boot.log", events)
     except (OSError, TpmError, ValueError) as error:
         parser.exit(1, f"error: {error}\n")

@@ -23,9 +23,7 @@ def chromium(program: str = "chromium") -> Iterator[Browser]:
     with sync_playwright() as playwright:
         # As root, Chromium does not start with its sandbox.
         browser = playwright.chromium.launch(
-            executable_path=find_program(program),
-            args=_QUIET,
-            chromium_sandbox=os.geteuid() != 0,
+            executable_path=find_program(program), args=_QUIET, chromium_sandbox=os.geteuid() != 0
         )
         yield browser
         browser.close()

@@ -13,15 +13,7 @@ from souverix.trust.ca import IssuingCa, ServerNames, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.certificates import to_pem as certificates_to_pem
 from souverix.trust.channels import ClientTls
-from souverix.trust.files import (
-    ROOTS_FILE,
-    TrustFiles,
-    add_roots,
-    read_roots,
-    write_ca,
-    write_file,
-    write_identity,
-)
+from souverix.trust.files import ROOTS_FILE, TrustFiles, add_roots, read_roots, write_ca, write_file, write_identity
 from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.trust.keys import new_tls_key, to_pem
 
@@ -42,9 +34,7 @@ class LocalCertificates:
     default, a new one is created for the first domain.
     """
 
-    def __init__(
-        self, directory: Path, domains: Sequence[tuple[str, str]], root: IssuingCa | None = None
-    ) -> None:
+    def __init__(self, directory: Path, domains: Sequence[tuple[str, str]], root: IssuingCa | None = None) -> None:
         self._directory = directory
         made_at = datetime.now(UTC) - AGE
         self.root = root or new_root(new_tls_key(), TRUST_DOMAIN, domains[0][0], made_at)
@@ -93,13 +83,7 @@ class LocalCertificates:
         return directory
 
     def issue(
-        self,
-        domain: str,
-        kind: Kind,
-        name: str,
-        *,
-        at: datetime | None = None,
-        lifetime: timedelta | None = None,
+        self, domain: str, kind: Kind, name: str, *, at: datetime | None = None, lifetime: timedelta | None = None
     ) -> Path:
         """Like `leaf`, but always issues a new certificate."""
         directory = self.leaf_path(domain, kind, name)
@@ -107,12 +91,7 @@ class LocalCertificates:
         authority, key = self._authorities[domain], new_tls_key()
         servers = ON_LOOPBACK if kind in (Kind.CONTROLLER, Kind.RELAY) else None
         certificate = authority.issue(
-            key.public_key(),
-            kind,
-            name,
-            at or datetime.now(UTC),
-            lifetime=lifetime,
-            servers=servers,
+            key.public_key(), kind, name, at or datetime.now(UTC), lifetime=lifetime, servers=servers
         )
         add_roots(directory, read_roots(self.authority(domain) / ROOTS_FILE))
         write_identity(directory, to_pem(key), (certificate, *authority.intermediates))
@@ -124,18 +103,14 @@ class LocalCertificates:
         The user belongs to domain `of`, by default the same one.
         """
         directory = self.leaf(of or domain, Kind.USER, user)
-        return ClientTls.from_credentials(
-            TrustFiles.in_directory(directory).read(), self.server_name(domain)
-        )
+        return ClientTls.from_credentials(TrustFiles.in_directory(directory).read(), self.server_name(domain))
 
     def server_name(self, domain: str) -> str:
         """The DNS name that the controller of a domain proves."""
         return get_domain_dns_name(self._authorities[domain].path, TRUST_DOMAIN)
 
 
-def _founded(
-    root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime
-) -> dict[str, IssuingCa]:
+def _founded(root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime) -> dict[str, IssuingCa]:
     """Makes an authority for each domain."""
     authorities: dict[str, IssuingCa] = {}
     for domain, parent in domains:

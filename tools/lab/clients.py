@@ -9,12 +9,7 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from souverix.trust.channels import ClientTls
-from souverix.v1 import (
-    command_pb2,
-    controller_pb2,
-    policy_pb2,
-    stream_pb2,
-)
+from souverix.v1 import command_pb2, controller_pb2, policy_pb2, stream_pb2
 from tools.lab.channels import open_blocking_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -46,22 +41,15 @@ class Clients:
     def create_policy(self, domain: str, policy: str, version: str, **fields: Any) -> Any:
         """Creates a policy. Its version label distinguishes its values."""
         request = policy_pb2.CreatePolicyRequest(
-            domain=domain,
-            policy_id=policy,
-            spec=policy_pb2.PolicySpec(version=version),
-            **fields,
+            domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(version=version), **fields
         )
         return self.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
-    def update_policy(
-        self, domain: str, policy: str, version: str, etag: str = "", **fields: Any
-    ) -> Any:
+    def update_policy(self, domain: str, policy: str, version: str, etag: str = "", **fields: Any) -> Any:
         """Changes a policy's version."""
         request = policy_pb2.UpdatePolicyRequest(
             policy=policy_pb2.Policy(
-                name=f"domains/{domain}/policies/{policy}",
-                spec=policy_pb2.PolicySpec(version=version),
-                etag=etag,
+                name=f"domains/{domain}/policies/{policy}", spec=policy_pb2.PolicySpec(version=version), etag=etag
             ),
             **fields,
         )
@@ -69,9 +57,7 @@ class Clients:
 
     def list_policies(self, domain: str, page_token: str = "") -> policy_pb2.ListPoliciesResponse:
         """Returns a page of a domain's policies."""
-        request = policy_pb2.ListPoliciesRequest(
-            domain=domain, page_size=1000, page_token=page_token
-        )
+        request = policy_pb2.ListPoliciesRequest(domain=domain, page_size=1000, page_token=page_token)
         page: policy_pb2.ListPoliciesResponse = self.stub.ListPolicies(request, timeout=DEADLINE_S)
         return page
 
@@ -102,9 +88,7 @@ class Clients:
         """Returns how much of a domain's streams this controller has: (controller, lane) -> (number, chain hash)."""
         request = controller_pb2.ListStreamsRequest(domain=domain)
         response = self.stub.ListStreams(request, timeout=DEADLINE_S)
-        return {
-            (s.stream.controller, lane_of(s)): (s.received, s.chain_hash) for s in response.streams
-        }
+        return {(s.stream.controller, lane_of(s)): (s.received, s.chain_hash) for s in response.streams}
 
     def deliveries(self, command: str) -> list[command_pb2.Delivery]:
         """Returns the deliveries of a command that are known here."""

@@ -132,16 +132,12 @@ class LocalFederation(LocalLayout):
     def _join_child(self, plan: DomainPlan) -> None:
         domain, name = plan.domain, f"{plan.domain}/join"
         spec = enrollment_pb2.JoinTokenSpec(
-            kind=enrollment_pb2.ENROLLMENT_KIND_CONTROLLER,
-            name=domain,
-            level=plan.declaration().level,
+            kind=enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, name=domain, level=plan.declaration().level
         )
         join = ["controller.main", "join", self._create_token(plan.parent, spec)]
         join += [*self.host_options(domain), *_log_options(plan), *plan.install_options]
         if plan.air_gapped:
-            request, answer = (
-                self.directory / f"{domain}.{file}" for file in ("request", "answer")
-            )
+            request, answer = (self.directory / f"{domain}.{file}" for file in ("request", "answer"))
             self.run(name, *join, f"--request-out={request}")
             self.run(name, "souverix.cli.main", "pki", "admit", str(request), f"--out={answer}")
             join.append(f"--answer={answer}")
@@ -157,16 +153,10 @@ class LocalFederation(LocalLayout):
             record = joined.authority.record
             if joined.spec.kind != wanted.spec.kind:
                 changed = domain_pb2.Domain(name=joined.name, spec=wanted.spec)
-                parent.call(
-                    domain_pb2.UpdateDomainRequest(
-                        domain=changed, update_mask={"paths": ["spec.kind"]}
-                    )
-                )
+                parent.call(domain_pb2.UpdateDomainRequest(domain=changed, update_mask={"paths": ["spec.kind"]}))
             if (record.autonomy, record.sync) != (wanted.autonomy, wanted.sync):
                 parent.call(
-                    domain_pb2.ChangeAuthorityRequest(
-                        domain=domain, autonomy=wanted.autonomy, sync=wanted.sync
-                    )
+                    domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=wanted.autonomy, sync=wanted.sync)
                 )
             if record.master_of_record != wanted.master_of_record:
                 parent.call(
@@ -179,9 +169,7 @@ class LocalFederation(LocalLayout):
                 )
 
     def _join_replica(self, domain: str, replica: int) -> None:
-        spec = enrollment_pb2.JoinTokenSpec(
-            kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}"
-        )
+        spec = enrollment_pb2.JoinTokenSpec(kind=enrollment_pb2.ENROLLMENT_KIND_REPLICA, name=f"r{replica}")
         token = self._create_token(domain, spec)
         options = self.host_options(domain, replica)
         if self.plan(domain).log == "embedded":
@@ -221,9 +209,7 @@ class LocalFederation(LocalLayout):
 
         Raises `AssertionError` with that log if the program fails.
         """
-        running = start_process(
-            self.directory, name, [sys.executable, "-P", "-m", module, *arguments]
-        )
+        running = start_process(self.directory, name, [sys.executable, "-P", "-m", module, *arguments])
         try:
             code = running.process.wait(2 * START_TIMEOUT_S)
         finally:
@@ -273,9 +259,7 @@ class LocalFederation(LocalLayout):
         ]
         return self._start(f"{member}/etcd", command)
 
-    def start_controller(
-        self, domain: str, replica: int = 1, module: str = "controller.main"
-    ) -> RunningProcess:
+    def start_controller(self, domain: str, replica: int = 1, module: str = "controller.main") -> RunningProcess:
         """Starts one replica, and installs it first if necessary. `module` runs instead of the controller."""
         self.install(domain, replica)
         config = self.config_path(domain, replica)
@@ -394,17 +378,14 @@ class LocalFederation(LocalLayout):
     def _tls_option(self, domain: str, kind: Kind, name: str) -> list[str]:
         return ["--tls", str(self.enroll(domain, kind, name))] if self.secured else []
 
-    def _start(
-        self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
-    ) -> RunningProcess:
+    def _start(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> RunningProcess:
         running = self.processes[name] = start_process(self.directory, name, command, environment)
         return running
 
     def stop(self) -> None:
         """Stops everything: agents, then controllers, then etcds."""
         order = sorted(
-            self.processes.values(),
-            key=lambda p: (p.name.endswith("/etcd"), not p.name.startswith("agent")),
+            self.processes.values(), key=lambda p: (p.name.endswith("/etcd"), not p.name.startswith("agent"))
         )
         for process in order:
             if process.process.poll() is None:
@@ -439,9 +420,7 @@ class LocalFederation(LocalLayout):
 
     def clients(self, domain: str, replica: int = 1) -> Clients:
         """Returns the root operator's stubs for one replica. They do not retry."""
-        tls = (
-            self.certificates.client_tls(domain, of=self.plans[0].domain) if self.secured else None
-        )
+        tls = self.certificates.client_tls(domain, of=self.plans[0].domain) if self.secured else None
         return Clients(self.address(domain, replica), tls)
 
     def client_tls(self, domain: str, user: str = OPERATOR) -> ClientTls | None:
@@ -450,9 +429,7 @@ class LocalFederation(LocalLayout):
 
     def channel(self, domain: str, replica: int = 1, user: str = OPERATOR) -> grpc.Channel:
         """A channel to a replica, for a user of its domain."""
-        return open_blocking_channel(
-            self.address(domain, replica), (), self.client_tls(domain, user)
-        )
+        return open_blocking_channel(self.address(domain, replica), (), self.client_tls(domain, user))
 
     def wait_for_leader(self, domain: str, timeout_s: float = START_TIMEOUT_S) -> int:
         """Waits until one replica is leader, and returns its number. Raises `TimeoutError`.
@@ -473,9 +450,7 @@ class LocalFederation(LocalLayout):
             time.sleep(0.05)
         raise TimeoutError(f"no replica of {domain} became leader; {self.last_lines(domain)}")
 
-    def wait_for_authority(
-        self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int | None = None
-    ) -> None:
+    def wait_for_authority(self, domain: str, timeout_s: float = START_TIMEOUT_S, replica: int | None = None) -> None:
         """Waits until a replica, by default any, knows its domain's place in the tree. Raises `TimeoutError`."""
         replicas = [replica] if replica else range(1, self.plan(domain).replicas + 1)
         deadline = time.monotonic() + timeout_s

@@ -114,9 +114,7 @@ class KafkaCluster:
             "node.id": broker,
             "process.roles": "broker,controller",
             "log.dirs": self.directory / f"broker-{broker}",
-            "listeners": ",".join(
-                f"{name}://{self.addresses(name)[broker]}" for name in self._protocols
-            ),
+            "listeners": ",".join(f"{name}://{self.addresses(name)[broker]}" for name in self._protocols),
             "listener.security.protocol.map": ",".join(map(":".join, self._protocols.items())),
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.voters": ",".join(
@@ -138,16 +136,6 @@ class KafkaCluster:
         }
         config = self._config(broker)
         config.write_text("".join(f"{name}={value}\n" for name, value in properties.items()))
-        command = [
-            *self._java(),
-            "kafka.tools.StorageTool",
-            "format",
-            "-t",
-            CLUSTER_ID,
-            "-c",
-            str(config),
-        ]
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=START_TIMEOUT_S, check=False
-        )
+        command = [*self._java(), "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", str(config)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=START_TIMEOUT_S, check=False)
         assert done.returncode == 0, f"cannot format broker {broker}:\n{done.stderr[-4000:]}"

@@ -198,9 +198,7 @@ class LocalLayout:
         if plan.log != "sqlite":
             log |= {"kind": "etcd", "prefix": self.log_prefix(plan.domain)}
         if plan.log == "etcd":
-            log["endpoints"] = self.etcd_addresses.get(plan.domain) or [
-                self.etcd_endpoint(plan.domain)
-            ]
+            log["endpoints"] = self.etcd_addresses.get(plan.domain) or [self.etcd_endpoint(plan.domain)]
         if plan.log == "embedded":
             log["etcd_binary"] = find_program("etcd")
         if plan.log_budget_mib:
@@ -232,16 +230,12 @@ class LocalLayout:
             self._keys[plan.controller].save(self.signing_key(plan.domain))
         self._root.save(self.root_key)
         root = self.plans[0]
-        genesis = create_genesis(
-            self._root, self._keys[root.controller], root.controller, root.domain
-        )
+        genesis = create_genesis(self._root, self._keys[root.controller], root.controller, root.domain)
         (self.directory / "genesis.bin").write_bytes(genesis.SerializeToString())
         for plan in self.plans:
             for replica in range(1, plan.replicas + 1):
                 self.host_dir(plan.domain, replica).mkdir()
-                self.config_path(plan.domain, replica).write_text(
-                    tomlkit.dumps(self._config(plan, replica))
-                )
+                self.config_path(plan.domain, replica).write_text(tomlkit.dumps(self._config(plan, replica)))
                 self._apply_plan(plan, replica)
 
     @property
@@ -268,10 +262,7 @@ class LocalLayout:
     def _config(self, plan: DomainPlan, replica: int) -> dict[str, Any]:
         domain = plan.domain
         listen = {"address": self.address(domain, replica)}
-        trust = {
-            "signing_key": str(self.signing_key(domain)),
-            "root_public_key": self._root.public_key.hex(),
-        }
+        trust = {"signing_key": str(self.signing_key(domain)), "root_public_key": self._root.public_key.hex()}
         config = {
             "controller": {
                 "id": plan.controller,

@@ -109,10 +109,7 @@ def linked_zone(
     directory: Path, top: str, zone: str, settings: str = ""
 ) -> Iterator[tuple[LinkProxy, LocalFederation]]:
     """Runs a zone below a global domain, and gives the link between their controllers. Both get the settings."""
-    plans = [
-        DomainPlan(top, kind="global", level="global", log="sqlite"),
-        DomainPlan(zone, top, log="sqlite"),
-    ]
+    plans = [DomainPlan(top, kind="global", level="global", log="sqlite"), DomainPlan(zone, top, log="sqlite")]
     federation = LocalFederation(directory, plans)
     with LinkProxy(federation.address(top)) as link:
         federation.parent_addresses[f"{zone}-control"] = [link.endpoint]

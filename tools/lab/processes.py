@@ -83,10 +83,7 @@ class RunningProcess:
 
 
 def start_process(
-    directory: Path,
-    name: str,
-    command: Sequence[str],
-    environment: Mapping[str, str] | None = None,
+    directory: Path, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> RunningProcess:
     """Starts a program that ends when this process ends. Its output goes to a log file in the directory.
 
@@ -114,9 +111,7 @@ def find_program(name: str) -> str:
     if name in ("etcd", "etcdutl") and (series := os.environ.get("SOUVERIX_TEST_ETCD")):
         program = TOOLS / f"etcd-{series}" / name
         if not program.exists():
-            raise FileNotFoundError(
-                f"{program} is missing; run `python3 tools/install.py etcd-{series}`"
-            )
+            raise FileNotFoundError(f"{program} is missing; run `python3 tools/install.py etcd-{series}`")
         return str(program)
     program = TOOLS / "bin" / name
     if program.exists():

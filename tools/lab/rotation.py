@@ -58,9 +58,7 @@ class Operator:
         rotation = self.status(domain)
         cas = [parse_der(der) for der in rotation.certificates]
         superseded_cas = cas if rotation.state.HasField("compromise_time") else ()
-        signed = self.root.issue_successor(
-            verify_csr(request), cas[0], datetime.now(UTC), supersedes=superseded_cas
-        )
+        signed = self.root.issue_successor(verify_csr(request), cas[0], datetime.now(UTC), supersedes=superseded_cas)
         self.call(rotation_pb2.SignRotationRequest(domain=domain, certificate=to_der(signed)))
 
     def start_root(self, **fields: Any) -> None:
@@ -76,11 +74,7 @@ class Operator:
         self.root = successor
 
     def advance(
-        self,
-        domain: str,
-        step: rotation_pb2.RotationStep,
-        meanwhile: Callable[[], None] | None = None,
-        **fields: Any,
+        self, domain: str, step: rotation_pb2.RotationStep, meanwhile: Callable[[], None] | None = None, **fields: Any
     ) -> None:
         """Makes a step as soon as it locks nobody out. Before each attempt, calls `meanwhile`, or else `follow`."""
 

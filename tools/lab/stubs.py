@@ -27,10 +27,7 @@ class Stub:
         if name not in _METHODS:
             raise AttributeError(name)
         path, method = _METHODS[name]
-        kind = (
-            f"{'stream' if method.client_streaming else 'unary'}_"
-            f"{'stream' if method.server_streaming else 'unary'}"
-        )
+        kind = f"{'stream' if method.client_streaming else 'unary'}_{'stream' if method.server_streaming else 'unary'}"
         call = getattr(self._channel, kind)(
             path,
             request_serializer=message_factory.GetMessageClass(method.input_type).SerializeToString,

@@ -68,24 +68,18 @@ class Manufacturer:
 
     def certify(self, key: ec.EllipticCurvePublicKey | rsa.RSAPublicKey) -> bytes:
         """The certificate of an endorsement key, in DER."""
-        model = x509.Name.from_rfc4514_string(
-            "2.23.133.2.3=id:00000001,2.23.133.2.2=swtpm,2.23.133.2.1=id:00001014"
-        )
+        model = x509.Name.from_rfc4514_string("2.23.133.2.3=id:00000001,2.23.133.2.2=swtpm,2.23.133.2.1=id:00001014")
         usage = "key_encipherment" if isinstance(key, rsa.RSAPublicKey) else "key_agreement"
         return (
             self._builder(key, usage)
             .subject_name(x509.Name([]))
             .add_extension(x509.SubjectAlternativeName([x509.DirectoryName(model)]), critical=True)
-            .add_extension(
-                x509.ExtendedKeyUsage([x509.ObjectIdentifier("2.23.133.8.1")]), critical=False
-            )
+            .add_extension(x509.ExtendedKeyUsage([x509.ObjectIdentifier("2.23.133.8.1")]), critical=False)
             .sign(self._key, hashes.SHA256())
             .public_bytes(Encoding.DER)
         )
 
-    def _builder(
-        self, key: ec.EllipticCurvePublicKey | rsa.RSAPublicKey, usage: str
-    ) -> x509.CertificateBuilder:
+    def _builder(self, key: ec.EllipticCurvePublicKey | rsa.RSAPublicKey, usage: str) -> x509.CertificateBuilder:
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         return (
             x509.CertificateBuilder()
@@ -95,9 +89,7 @@ class Manufacturer:
             .not_valid_before(datetime(2000, 1, 1, tzinfo=UTC))
             .not_valid_after(datetime(9999, 12, 31, tzinfo=UTC))
             .add_extension(x509.BasicConstraints(usage == "key_cert_sign", None), critical=True)
-            .add_extension(
-                x509.KeyUsage(**{name: name == usage for name in _KEY_USAGES}), critical=True
-            )
+            .add_extension(x509.KeyUsage(**{name: name == usage for name in _KEY_USAGES}), critical=True)
             .add_extension(issuer, critical=False)
         )
 
@@ -151,9 +143,7 @@ class Swtpm:
             *("--ctrl", f"type=unixio,path={self.path}.ctrl"),
             *("--flags", "not-need-init,startup-clear"),
         ]
-        self._process = subprocess.Popen(
-            command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        )
+        self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         wait_until(self._answers, "swtpm answers")
 
     def stop(self) -> None:
@@ -195,27 +185,17 @@ class Swtpm:
 
     def extend(self, pcr: int, digest: bytes, bank: str = "sha256") -> None:
         """Extends a PCR, as firmware does for each event."""
-        self._call(
-            _Command.PCR_EXTEND, [pcr], (1).to_bytes(4) + pack_uint16(HASH_IDS[bank]) + digest
-        )
+        self._call(_Command.PCR_EXTEND, [pcr], (1).to_bytes(4) + pack_uint16(HASH_IDS[bank]) + digest)
 
     def store(self, index: int, data: bytes) -> None:
         """Writes a new NV index, as a manufacturer does with a certificate."""
-        public = (
-            index.to_bytes(4)
-            + pack_uint16(HASH_IDS["sha256"])
-            + _CERTIFICATE_ATTRIBUTES.to_bytes(4)
-        )
+        public = index.to_bytes(4) + pack_uint16(HASH_IDS["sha256"]) + _CERTIFICATE_ATTRIBUTES.to_bytes(4)
         self._call(
-            _Command.NV_DEFINE_SPACE,
-            [_PLATFORM],
-            pack_tpm2b(b"") + pack_tpm2b(public + pack_uint16(0, len(data))),
+            _Command.NV_DEFINE_SPACE, [_PLATFORM], pack_tpm2b(b"") + pack_tpm2b(public + pack_uint16(0, len(data)))
         )
         for offset in range(0, len(data), 1024):
             self._call(
-                _Command.NV_WRITE,
-                [_PLATFORM, index],
-                pack_tpm2b(data[offset : offset + 1024]) + pack_uint16(offset),
+                _Command.NV_WRITE, [_PLATFORM, index], pack_tpm2b(data[offset : offset + 1024]) + pack_uint16(offset)
             )
 
     def _manufacture(self, endorsement_keys: Sequence[str], banks: Sequence[str]) -> None:
@@ -226,9 +206,7 @@ class Swtpm:
             with open_connection(self.path, DEADLINE_S) as connection:
                 handle = connection.create_primary(profile.template)
                 public = Public.parse(connection.read_public(handle))
-                connection.call(
-                    _Command.EVICT_CONTROL, [_OWNER, handle], profile.handle.to_bytes(4), [PASSWORD]
-                )
+                connection.call(_Command.EVICT_CONTROL, [_OWNER, handle], profile.handle.to_bytes(4), [PASSWORD])
             self.fingerprints.append(public.fingerprint)
             self.certificates.append(self.manufacturer.certify(public.key))
             self.store(profile.certificate_index, self.certificates[-1])

@@ -241,11 +241,7 @@ class TcpProxy:
             connection.reset()
 
     async def _carry(
-        self,
-        connection: _Connection,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        wire: _Wire,
+        self, connection: _Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, wire: _Wire
     ) -> None:
         """Forwards one direction. When it ends, the other ends, too: half-open connections are not simulated."""
         under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_PIECES_UNDER_WAY)

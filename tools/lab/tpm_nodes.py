@@ -16,9 +16,7 @@ from tools.lab.waiting import DEADLINE_S
 def list_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtpm) -> None:
     """Puts a TPM on the list of a domain, also for a node that exists."""
     entry = endorsement_pb2.EndorsementKeySpec(fingerprint=tpm.fingerprints[0], node=node)
-    request = endorsement_pb2.ImportEndorsementKeysRequest(
-        domain=domain, entries=[entry], replace=True
-    )
+    request = endorsement_pb2.ImportEndorsementKeysRequest(domain=domain, entries=[entry], replace=True)
     with Clients(federation.address(domain), federation.client_tls(domain)) as clients:
         clients.stub.ImportEndorsementKeys(request, timeout=DEADLINE_S)
 

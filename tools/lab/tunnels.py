@@ -22,9 +22,7 @@ TREE = (
 ROLES = {"logs": options_pb2.ROLE_LOG_READER, "ports": options_pb2.ROLE_PORT_FORWARDER}
 
 
-def client_of(
-    federation: LocalFederation, at: str = ROOT, user: str = "operator", of: str = ROOT
-) -> Client:
+def client_of(federation: LocalFederation, at: str = ROOT, user: str = "operator", of: str = ROOT) -> Client:
     """Returns a client for the controller of the domain `at`, as a user of the domain `of`."""
     tls = federation.certificates.leaf(of, Kind.USER, user)
     return Client(Context(server=federation.server(at), tls=str(tls)))
@@ -33,16 +31,7 @@ def client_of(
 def command_of(federation: LocalFederation, user: str, at: str = ROOT, of: str = ROOT) -> list[str]:
     """Returns the beginning of a command line of `souverixctl`, with the same arguments."""
     tls = federation.certificates.leaf(of, Kind.USER, user)
-    return [
-        sys.executable,
-        "-P",
-        "-m",
-        "souverix.cli.main",
-        "--server",
-        federation.server(at),
-        "--tls",
-        str(tls),
-    ]
+    return [sys.executable, "-P", "-m", "souverix.cli.main", "--server", federation.server(at), "--tls", str(tls)]
 
 
 def allow(federation: LocalFederation, user: str) -> None:
@@ -50,27 +39,16 @@ def allow(federation: LocalFederation, user: str) -> None:
     with client_of(federation, ZONE) as zone, client_of(federation) as root:
         for name, role in ROLES.items():
             spec = access_pb2.RoleBindingSpec(role=role, members=[f"user:{user}"])
-            made = zone.call(
-                access_pb2.CreateRoleBindingRequest(
-                    domain=ZONE, binding_id=f"{user}-{name}", spec=spec
-                )
-            )
+            made = zone.call(access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id=f"{user}-{name}", spec=spec))
         request = access_pb2.ListRoleBindingsRequest(domain=ZONE)
-        wait_until(
-            lambda: made.binding.id in [each.id for each in root.call(request).bindings],
-            "the roles",
-        )
+        wait_until(lambda: made.binding.id in [each.id for each in root.call(request).bindings], "the roles")
 
 
-def start_node(
-    federation: LocalFederation, node: str, settings: Mapping[str, object], server: str = ""
-) -> None:
+def start_node(federation: LocalFederation, node: str, settings: Mapping[str, object], server: str = "") -> None:
     """Starts an agent with settings by their dotted names, by default behind the relay."""
     file = federation.directory / f"{node}.toml"
     file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
-    federation.start_agent(
-        ZONE, node, "--config", str(file), server=server or federation.relay_address(RELAY)
-    )
+    federation.start_agent(ZONE, node, "--config", str(file), server=server or federation.relay_address(RELAY))
 
 
 def wait_for_node(federation: LocalFederation, node: str) -> None:

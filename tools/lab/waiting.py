@@ -20,9 +20,7 @@ SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.2
 COSTLY_PAUSE_S = 0.5
 
 
-async def until(
-    condition: Callable[[], Any], what: str = "the condition", timeout_s: float = DEADLINE_S
-) -> Any:
+async def until(condition: Callable[[], Any], what: str = "the condition", timeout_s: float = DEADLINE_S) -> Any:
     """Returns the first true result of `condition`, which may be a coroutine function.
 
     Raises `AssertionError` with `what` was expected, if there is none within `timeout_s` of real time.

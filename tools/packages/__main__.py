@@ -84,12 +84,7 @@ def main() -> None:
 
 def _check_tools(foreign: Iterable[Architecture]) -> None:
     """Exits with advice if a program is missing."""
-    tools = {
-        "dpkg-buildpackage": "dpkg-dev",
-        "dh": "debhelper",
-        "help2man": "help2man",
-        "npm": "npm",
-    }
+    tools = {"dpkg-buildpackage": "dpkg-dev", "dh": "debhelper", "help2man": "help2man", "npm": "npm"}
     for each in foreign:
         system = f"{each.machine}-linux-gnu"
         tools |= {"rpmbuild": "rpm", f"{system}-strip": f"binutils-{system.replace('_', '-')}"}
@@ -99,9 +94,7 @@ def _check_tools(foreign: Iterable[Architecture]) -> None:
         sys.exit("packages: install micromamba, which downloads the interpreter")
 
 
-def _build_environments(
-    native: Architecture, wanted: Iterable[tuple[Environment, Architecture, Path]]
-) -> None:
+def _build_environments(native: Architecture, wanted: Iterable[tuple[Environment, Architecture, Path]]) -> None:
     """Builds each environment for its architecture, below its directory."""
     wheel = _build_wheel()
     # This interpreter compiles the bytecode for all architectures.
@@ -120,9 +113,7 @@ def _build_environments(
 
 def _build_wheel() -> Path:
     hatchling = [sys.executable, "-P", "-m", "hatchling"]
-    subprocess.run(
-        [*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=ROOT, check=True
-    )
+    subprocess.run([*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=ROOT, check=True)
     (wheel,) = OUT.glob("*.whl")
     return wheel
 
@@ -131,9 +122,7 @@ def _add_packaging(changelog: str) -> None:
     """Adds debian/, and what debian/*.install and debian/*.docs take besides the environments."""
     shutil.copytree(ROOT / "deploy" / "debian", SOURCE / "debian", symlinks=True)
     SOURCE.joinpath("debian", "changelog").write_text(changelog)
-    shutil.copytree(
-        ROOT / "deploy", SOURCE / "deploy", ignore=shutil.ignore_patterns("__pycache__")
-    )
+    shutil.copytree(ROOT / "deploy", SOURCE / "deploy", ignore=shutil.ignore_patterns("__pycache__"))
     write_pages(SOURCE / "docs")
 
 

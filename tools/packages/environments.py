@@ -84,10 +84,7 @@ class Environment:
         subprocess.run(
             [
                 *(sys.executable, "-P", run_uv.__file__, "pip", "install", "--quiet"),
-                *(
-                    f"--python={python}",
-                    f"--python-platform={architecture.machine}-{WHEEL_PLATFORM}",
-                ),
+                *(f"--python={python}", f"--python-platform={architecture.machine}-{WHEEL_PLATFORM}"),
                 *("--only-binary=:all:", f"--constraint={run_uv.LOCK_FILE}"),
                 "--link-mode=copy",  # The files are modified later, which must not affect uv's cache.
                 *(f"--target={site}", *self.libraries),

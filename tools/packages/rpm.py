@@ -18,9 +18,7 @@ PREFIX = PurePosixPath("/usr/lib/souverix")
 CA_BUNDLE = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
 
-def build_rpm(
-    debian_files: Path, agent: Environment, architecture: Architecture, version: str, out: Path
-) -> None:
+def build_rpm(debian_files: Path, agent: Environment, architecture: Architecture, version: str, out: Path) -> None:
     """Builds the RPM into `out`, from the directory in which debhelper has assembled the Debian package."""
     with tempfile.TemporaryDirectory() as scratch:
         root = Path(scratch, "root")

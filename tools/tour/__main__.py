@@ -21,9 +21,7 @@ FAILED, INTERRUPTED = 1, 130
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option(
-    "--check", is_flag=True, help="Run the tour, verify the suggested commands, and exit."
-)
+@click.option("--check", is_flag=True, help="Run the tour, verify the suggested commands, and exit.")
 @click.option(
     "--keep",
     type=click.Path(path_type=Path, file_okay=False),

@@ -9,16 +9,7 @@ from souverix.client import AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
 from tools.tour.questions import deliveries_of, issue, node_at, peers_of
 from tools.tour.shell import play_line, program, shown, souverixctl
-from tools.tour.stage import (
-    GLOBAL,
-    ISLAND,
-    ISLAND_NODE,
-    REGION_B,
-    Seen,
-    Stage,
-    expect,
-    new_request_id,
-)
+from tools.tour.stage import GLOBAL, ISLAND, ISLAND_NODE, REGION_B, Seen, Stage, expect, new_request_id
 
 #: Part of the output of an import if the file's events were new.
 APPLIED = re.compile(r"\bAPPLIED\b")
@@ -32,40 +23,25 @@ async def cross_the_gap(stage: Stage) -> str:
     stick = Stick(stage)
     stage.federation.start_agent(ISLAND, ISLAND_NODE)
     stage.remember_processes()
-    stage.display.say(
-        "First, a bundle exchange joins the island to the federation and reports its node to the region."
-    )
+    stage.display.say("First, a bundle exchange joins the island to the federation and reports its node to the region.")
     await stick.carry(REGION_B, ISLAND, quiet=True)
     await stage.until(f"waiting for {ISLAND_NODE} to report to {ISLAND}", lambda: _reported(island))
     await stick.carry(ISLAND, REGION_B, quiet=True)
-    _, took_s = await stage.until(
-        f"waiting for {ISLAND_NODE} to appear at {GLOBAL}", lambda: _reported(top)
-    )
+    _, took_s = await stage.until(f"waiting for {ISLAND_NODE} to appear at {GLOBAL}", lambda: _reported(top))
     stage.display.happened(f"node {ISLAND_NODE} in {ISLAND} is visible at {GLOBAL}", took_s)
 
     ping = command_pb2.Action(ping=command_pb2.Ping(payload=f"hello from {GLOBAL}, by file"))
     targets = command_pb2.Targets(nodes=[ISLAND_NODE])
     command = await issue(top, targets, ping, new_request_id("ping"))
-    await stage.until(
-        "waiting for the command to reach the region",
-        lambda: _known(stage.client(REGION_B), command),
-    )
-    stage.display.happened(
-        f"issued a command for {ISLAND_NODE} at {GLOBAL}; it is queued at {REGION_B}"
-    )
+    await stage.until("waiting for the command to reach the region", lambda: _known(stage.client(REGION_B), command))
+    stage.display.happened(f"issued a command for {ISLAND_NODE} at {GLOBAL}; it is queued at {REGION_B}")
     out = await stick.carry(REGION_B, ISLAND, look=True)
-    _, done_s = await stage.until(
-        f"waiting for {ISLAND_NODE} to run the command", lambda: _succeeded(island, command)
-    )
-    stage.display.happened(
-        f"{ISLAND_NODE} ran the command, and the island recorded the result", done_s
-    )
+    _, done_s = await stage.until(f"waiting for {ISLAND_NODE} to run the command", lambda: _succeeded(island, command))
+    stage.display.happened(f"{ISLAND_NODE} ran the command, and the island recorded the result", done_s)
     seen = await _succeeded(top, command)
     expect(seen.value is None, f"the result reached {GLOBAL} before the bundle was imported")
     back = await stick.carry(ISLAND, REGION_B)
-    ended, up_s = await stage.until(
-        f"waiting for the result to reach {GLOBAL}", lambda: _succeeded(top, command)
-    )
+    ended, up_s = await stage.until(f"waiting for the result to reach {GLOBAL}", lambda: _succeeded(top, command))
     answer = str(ended.output["payload"])
     expect(answer == ping.ping.payload, f"the node answered {answer!r}")
     stage.display.happened(f"{GLOBAL} received the result: {answer!r}", up_s)
@@ -117,9 +93,7 @@ async def _known(client: AsyncClient, command: command_pb2.Command) -> Seen[comm
     return Seen(reply.command.name, reply.command)
 
 
-async def _succeeded(
-    client: AsyncClient, command: command_pb2.Command
-) -> Seen[command_pb2.Delivery]:
+async def _succeeded(client: AsyncClient, command: command_pb2.Command) -> Seen[command_pb2.Delivery]:
     delivery = (await deliveries_of(client, command.name))[0]
     state = command_pb2.DeliveryState.Name(delivery.state).removeprefix("DELIVERY_STATE_")
     return Seen(f"command state: {state}", delivery if delivery.state == SUCCEEDED else None)
@@ -129,8 +103,7 @@ async def _check_no_link(stage: Stage) -> None:
     """Checks that the region never had a link to the island."""
     peer = (await peers_of(stage.client(REGION_B)))[stage.federation.plan(ISLAND).controller]
     expect(
-        peer.state == controller_pb2.PEER_STATE_DISCONNECTED
-        and not peer.HasField("last_seen_time"),
+        peer.state == controller_pb2.PEER_STATE_DISCONNECTED and not peer.HasField("last_seen_time"),
         f"{REGION_B} unexpectedly connected to {ISLAND}: {peer}",
     )
     stage.display.happened(f"{REGION_B} was never connected to {ISLAND}")

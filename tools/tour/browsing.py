@@ -22,9 +22,7 @@ async def open_console(stage: Stage) -> None:
 
     async def address() -> Seen[str]:
         printed = console.log_path.read_text()
-        return Seen(
-            "the console is starting", value=printed.split()[0] if printed.endswith("\n") else None
-        )
+        return Seen("the console is starting", value=printed.split()[0] if printed.endswith("\n") else None)
 
     found, _ = await stage.until("waiting for the console", address)
     page = await asyncio.to_thread(_read, found)

@@ -12,17 +12,7 @@ from souverix.client import AsyncClient
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tools.lab.display import duration
 from tools.tour.questions import deliveries_of, download, follow, issue, node_at
-from tools.tour.stage import (
-    GLOBAL,
-    REAL_NODE,
-    TREE,
-    ZONE_A1,
-    Seen,
-    Stage,
-    StepFailed,
-    expect,
-    new_request_id,
-)
+from tools.tour.stage import GLOBAL, REAL_NODE, TREE, ZONE_A1, Seen, Stage, StepFailed, expect, new_request_id
 
 MIB = 1024 * 1024
 
@@ -41,12 +31,9 @@ async def command_from_global(stage: Stage) -> str:
     refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
     [refreshed], refresh_s = await run_command(stage, client, REAL_NODE, refresh)
     observed = str(refreshed.output["observe_time"])
-    stage.display.happened(
-        "refresh-inventory: the agent collected this host's inventory", refresh_s
-    )
+    stage.display.happened("refresh-inventory: the agent collected this host's inventory", refresh_s)
     node, _ = await stage.until(
-        f"waiting for the new inventory to reach {GLOBAL}",
-        lambda: _inventory_since(client, observed),
+        f"waiting for the new inventory to reach {GLOBAL}", lambda: _inventory_since(client, observed)
     )
     await _show_host(stage, client, node)
     return f"the ping round trip to the edge took {duration(took_s)}"
@@ -61,16 +48,12 @@ async def run_command(
     """
     kind = str(action.WhichOneof("action")).replace("_", "-")
     is_node = all(target != plan.domain for plan in TREE)
-    targets = command_pb2.Targets(
-        nodes=[target] if is_node else [], domain="" if is_node else target
-    )
+    targets = command_pb2.Targets(nodes=[target] if is_node else [], domain="" if is_node else target)
     with stage.display.waiting(f"running {kind} on {target}") as line:
         command = await issue(client, targets, action, new_request_id(kind))
         async for done in follow(client, command.name):
             total = command.target_count
-            line.show(
-                f"running {kind} on {target}: {done}/{total} nodes", done / total if total else None
-            )
+            line.show(f"running {kind} on {target}: {done}/{total} nodes", done / total if total else None)
         took_s = line.elapsed_s
     deliveries = await deliveries_of(client, command.name)
     for delivery in deliveries:
@@ -82,9 +65,7 @@ async def run_command(
     return deliveries, took_s
 
 
-async def _show_way(
-    stage: Stage, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float
-) -> None:
+async def _show_way(stage: Stage, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float) -> None:
     """Shows where the command was at which time, in milliseconds since it was issued. All clocks are this machine's."""
     request = command_pb2.GetCommandRequest(name=f"commands/{delivery.command_id}")
     command = (await client.call(request)).command
@@ -97,10 +78,7 @@ async def _show_way(
         ("answered", REAL_NODE, _parsed(str(delivery.output["answer_time"]))),
         ("result recorded", zone, _moment(delivery.update_time)),
     )
-    rows = [
-        (what, where, f"+{(moment - began).total_seconds() * 1000:.0f} ms")
-        for what, where, moment in places
-    ]
+    rows = [(what, where, f"+{(moment - began).total_seconds() * 1000:.0f} ms") for what, where, moment in places]
     rows.append(("result received", command.issuing_controller, f"+{took_s * 1000:.0f} ms"))
     stage.display.table(("EVENT", "LOCATION", "ELAPSED"), rows)
 
@@ -109,23 +87,14 @@ async def _inventory_since(client: AsyncClient, observed: str) -> Seen[node_pb2.
     node = await node_at(client, REAL_NODE)
     seen_time = node.inventory.observe_time.ToJsonString()
     fresh = _parsed(seen_time) >= _parsed(observed)
-    return Seen(
-        f"the latest inventory of {REAL_NODE} at {GLOBAL} is from {seen_time}",
-        node if fresh else None,
-    )
+    return Seen(f"the latest inventory of {REAL_NODE} at {GLOBAL} is from {seen_time}", node if fresh else None)
 
 
 async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> None:
     inventory = node.inventory
     host = os.uname()
-    expect(
-        inventory.hostname == host.nodename,
-        f"expected hostname {host.nodename} in the inventory: {inventory}",
-    )
-    expect(
-        host.release in inventory.kernel,
-        f"expected kernel {host.release} in the inventory: {inventory}",
-    )
+    expect(inventory.hostname == host.nodename, f"expected hostname {host.nodename} in the inventory: {inventory}")
+    expect(host.release in inventory.kernel, f"expected kernel {host.release} in the inventory: {inventory}")
     value = next((v for v in inventory.blobs if v.name == "packages"), None)
     if value is None:
         raise StepFailed(f"the inventory of {REAL_NODE} has no package list")
@@ -146,9 +115,7 @@ async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> 
         ),
     ]
     stage.display.table((REAL_NODE.upper(), f"INVENTORY AT {GLOBAL.upper()}"), rows)
-    stage.display.happened(
-        "downloaded the package list from global and verified its digest", took_s
-    )
+    stage.display.happened("downloaded the package list from global and verified its digest", took_s)
 
 
 async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> Seen[bytes]:

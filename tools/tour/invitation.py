@@ -84,21 +84,13 @@ def _souverixctl(stage: Stage) -> list[Line]:
         Line("List the region's peers", f"{region} get peers"),
         Line("Describe this host, as seen from global", f"{above} describe node {REAL_NODE}"),
         Line("List the nodes in a zone", f"{above} get nodes --domain {ZONE_A1} --limit 5"),
-        Line(
-            "Ping every node in a zone and wait for the results",
-            f"{above} command ping --domain {ZONE_A1} --wait",
-        ),
+        Line("Ping every node in a zone and wait for the results", f"{above} command ping --domain {ZONE_A1} --wait"),
         Line("List conflicts", f"{above} get conflicts"),
-        Line(
-            "Create a fleet-wide policy",
-            f"{above} create policy {GLOBAL}/handshake --policy-version 1 --yes",
-        ),
+        Line("Create a fleet-wide policy", f"{above} create policy {GLOBAL}/handshake --policy-version 1 --yes"),
         Line("List the policies at the zone's controller", f"{zone} get policies"),
         Line("Show your identity and roles", f"{zone} auth whoami"),
         Line("Read the audit log", f"{above} get audit --domain {ZONE_A1} --limit 10"),
-        Line(
-            "Verify the event log's hash chains and signatures", f"{above} audit verify --all-lanes"
-        ),
+        Line("Verify the event log's hash chains and signatures", f"{above} audit verify --all-lanes"),
     ]
 
 
@@ -112,9 +104,7 @@ def _grpcurl(stage: Stage) -> list[Line]:
     files = f"-cacert {tls}/roots.pem -cert {tls}/identity.pem -key {tls}/identity.pem"
     grpcurl = f"{shown(found)} {files}"
     above, zone = stage.federation.address(GLOBAL), stage.federation.address(ZONE_A1)
-    node = shlex.quote(
-        json.dumps({"name": f"nodes/{REAL_NODE}", "readMask": {"paths": ["inventory"]}})
-    )
+    node = shlex.quote(json.dumps({"name": f"nodes/{REAL_NODE}", "readMask": {"paths": ["inventory"]}}))
     return [
         Line("List the gRPC services", f"{grpcurl} {above} list"),
         Line("Get a node with grpcurl", f"{grpcurl} -d {node} {above} {_FLEET}/GetNode"),

@@ -11,16 +11,7 @@ from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.client import ApiError, AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
 from tools.tour.command import run_command
-from tools.tour.questions import (
-    as_of,
-    backlog_of,
-    document_of,
-    node_at,
-    peers_of,
-    policy_at,
-    received_of,
-    refusals_at,
-)
+from tools.tour.questions import as_of, backlog_of, document_of, node_at, peers_of, policy_at, received_of, refusals_at
 from tools.tour.stage import (
     GLOBAL,
     REAL_NODE,
@@ -45,24 +36,18 @@ async def cut_off(stage: Stage) -> None:
     """Cuts off zone a1, and shows what each side knows of the other."""
     zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
     await _create_policy(zone)
-    _, took_s = await stage.until(
-        "waiting for the policy to reach the region", lambda: _known(region)
-    )
-    stage.display.happened(
-        f"created policy radio at {ZONE_A1} and replicated it to {REGION_A}", took_s
-    )
+    _, took_s = await stage.until("waiting for the policy to reach the region", lambda: _known(region))
+    stage.display.happened(f"created policy radio at {ZONE_A1} and replicated it to {REGION_A}", took_s)
 
     stage.cut()
     stage.display.happened("disconnected the zone from its region")
     zone_controller = stage.federation.plan(ZONE_A1).controller
     region_controller = stage.federation.plan(REGION_A).controller
     _, region_s = await stage.until(
-        f"waiting for {REGION_A} to detect the partition",
-        lambda: _disconnected(region, zone_controller),
+        f"waiting for {REGION_A} to detect the partition", lambda: _disconnected(region, zone_controller)
     )
     _, zone_s = await stage.until(
-        f"waiting for {ZONE_A1} to detect the partition",
-        lambda: _disconnected(zone, region_controller),
+        f"waiting for {ZONE_A1} to detect the partition", lambda: _disconnected(zone, region_controller)
     )
     noticed_s = max(region_s, zone_s)
     stage.display.happened("both sides report DISCONNECTED", noticed_s)
@@ -74,18 +59,11 @@ async def cut_off(stage: Stage) -> None:
     stage.display.happened(f"the disconnected zone ran apply-config on {REAL_NODE}", command_s)
     node = await _declare(zone)
     declared = compute_configuration_hash(node.desired_state.components[COMPONENT].configuration)
-    expect(
-        declared == applied,
-        f"the node's configuration hash is {applied}, expected {declared}",
-    )
-    stage.display.happened(
-        "the disconnected zone set the node's desired state, and the node matches it"
-    )
+    expect(declared == applied, f"the node's configuration hash is {applied}, expected {declared}")
+    stage.display.happened("the disconnected zone set the node's desired state, and the node matches it")
     refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
     refreshed, refresh_s = await run_command(stage, zone, ZONE_A1, refresh)
-    stage.display.happened(
-        f"the disconnected zone ran refresh-inventory on its {len(refreshed)} nodes", refresh_s
-    )
+    stage.display.happened(f"the disconnected zone ran refresh-inventory on its {len(refreshed)} nodes", refresh_s)
     await _check_stale(stage)
     lacking = await show_debt(stage)
     expect(
@@ -101,27 +79,16 @@ async def write_on_both_sides(stage: Stage) -> None:
     stage.display.happened(f"{ZONE_A1}, the master-of-record, set the channel to 11")
     expect(not receipt.unconfirmed, "the master-of-record's own write must not be unconfirmed")
     receipt = await _change(region, channel=36, version="2-region")
-    stage.display.happened(
-        f"{REGION_A} used its autonomy to set the channel to 36; the write is marked unconfirmed"
-    )
+    stage.display.happened(f"{REGION_A} used its autonomy to set the channel to 36; the write is marked unconfirmed")
     expect(receipt.unconfirmed, "the region is not master-of-record: its write must be unconfirmed")
     try:
         await _change(sister, channel=99, version="2-sister")
     except ApiError as error:
-        stage.display.happened(
-            f"a write from the sibling zone {ZONE_A2} was rejected: {error.reason}"
-        )
+        stage.display.happened(f"a write from the sibling zone {ZONE_A2} was rejected: {error.reason}")
     else:
-        raise StepFailed(
-            f"{ZONE_A2} changed a policy in {ZONE_A1}, but the write should have been rejected"
-        )
-    refused = [
-        r for r in await refusals_at(sister, ZONE_A2) if r.principal == sister.context.principal
-    ]
-    expect(
-        len(refused) == 1,
-        f"expected 1 rejection in the audit log of {ZONE_A2}, found {len(refused)}",
-    )
+        raise StepFailed(f"{ZONE_A2} changed a policy in {ZONE_A1}, but the write should have been rejected")
+    refused = [r for r in await refusals_at(sister, ZONE_A2) if r.principal == sister.context.principal]
+    expect(len(refused) == 1, f"expected 1 rejection in the audit log of {ZONE_A2}, found {len(refused)}")
     stage.display.happened(f"the rejection is recorded in the audit log of {ZONE_A2}")
     rows = []
     for where, client in ((ZONE_A1, zone), (REGION_A, region), (GLOBAL, stage.client(GLOBAL))):
@@ -131,19 +98,13 @@ async def write_on_both_sides(stage: Stage) -> None:
     stage.display.table(("DOMAIN", "CHANNEL", "WRITTEN BY", ""), rows)
     lacking = await show_debt(stage)
     for domain, events in lacking.items():
-        expect(
-            events > 0,
-            f"both sides wrote during the partition, but {domain} is not missing any events",
-        )
+        expect(events > 0, f"both sides wrote during the partition, but {domain} is not missing any events")
 
 
 async def _create_policy(zone: AsyncClient) -> None:
     await zone.call(
         policy_pb2.CreatePolicyRequest(
-            domain=ZONE_A1,
-            policy_id="radio",
-            spec=_spec(channel=1, version="1"),
-            request_id=new_request_id("radio"),
+            domain=ZONE_A1, policy_id="radio", spec=_spec(channel=1, version="1"), request_id=new_request_id("radio")
         )
     )
 
@@ -151,8 +112,7 @@ async def _create_policy(zone: AsyncClient) -> None:
 async def _change(client: AsyncClient, channel: int, version: str) -> receipt_pb2.WriteReceipt:
     reply = await client.call(
         policy_pb2.UpdatePolicyRequest(
-            policy=policy_pb2.Policy(name=POLICY, spec=_spec(channel, version)),
-            request_id=new_request_id("radio"),
+            policy=policy_pb2.Policy(name=POLICY, spec=_spec(channel, version)), request_id=new_request_id("radio")
         )
     )
     return reply.receipt
@@ -187,8 +147,7 @@ async def _declare(zone: AsyncClient) -> node_pb2.Node:
     desired.components[COMPONENT].configuration.update(DOCUMENT)
     reply = await zone.call(
         node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name=f"nodes/{REAL_NODE}", desired_state=desired),
-            request_id=new_request_id("desired"),
+            node=node_pb2.Node(name=f"nodes/{REAL_NODE}", desired_state=desired), request_id=new_request_id("desired")
         )
     )
     return reply.node
@@ -209,30 +168,12 @@ async def show_debt(stage: Stage) -> dict[str, int]:
     A side's sync debt must cover all events that the other lacks. It is higher if the partition has dropped an
     acknowledgement.
     """
-    debts, _ = await stage.until(
-        "waiting for both sides to report their sync debt", lambda: _debts(stage)
-    )
+    debts, _ = await stage.until("waiting for both sides to report their sync debt", lambda: _debts(stage))
     rows = [
-        (
-            d.at,
-            d.peer,
-            _state(d.view),
-            _ago(d.view.last_seen_time),
-            _debt(d.view),
-            str(d.lacking),
-            _ago(d.known),
-        )
+        (d.at, d.peer, _state(d.view), _ago(d.view.last_seen_time), _debt(d.view), str(d.lacking), _ago(d.known))
         for d in debts
     ]
-    columns = (
-        "DOMAIN",
-        "PEER",
-        "LINK",
-        "LAST SEEN",
-        "SYNC DEBT",
-        "MISSING EVENTS",
-        "ZONE DATA AS OF",
-    )
+    columns = ("DOMAIN", "PEER", "LINK", "LAST SEEN", "SYNC DEBT", "MISSING EVENTS", "ZONE DATA AS OF")
     stage.display.table(columns, rows)
     return {debt.peer: debt.lacking for debt in debts}
 
@@ -261,8 +202,7 @@ async def _debts(stage: Stage) -> Seen[list[_Debt]]:
         debts.append(_Debt(at, peer, view, lacking, await as_of(client, ZONE_A1)))
     agree = all(backlog_of(d.view.lag) >= d.lacking for d in debts)
     seen = "; ".join(
-        f"{d.at}: {d.peer} has a sync debt of {_debt(d.view)} and is missing {d.lacking} events"
-        for d in debts
+        f"{d.at}: {d.peer} has a sync debt of {_debt(d.view)} and is missing {d.lacking} events" for d in debts
     )
     return Seen(seen, debts if agree else None)
 

@@ -100,9 +100,7 @@ async def issue(
     client: AsyncClient, targets: command_pb2.Targets, action: command_pb2.Action, request_id: str
 ) -> command_pb2.Command:
     """Issues a command and returns it. `request_id` is the idempotency key."""
-    reply = await client.call(
-        command_pb2.IssueCommandRequest(targets=targets, action=action, request_id=request_id)
-    )
+    reply = await client.call(command_pb2.IssueCommandRequest(targets=targets, action=action, request_id=request_id))
     return reply.command
 
 
@@ -131,9 +129,7 @@ async def fetch_conflicts(client: AsyncClient, domain: str) -> list[conflict_pb2
 
 async def refusals_at(client: AsyncClient, domain: str) -> list[audit_pb2.AuditRecord]:
     """The latest refusals in a domain's audit log, newest first."""
-    reply = await client.call(
-        audit_pb2.ListAuditEntriesRequest(domain=domain, outcome=audit_pb2.AUDIT_OUTCOME_DENIED)
-    )
+    reply = await client.call(audit_pb2.ListAuditEntriesRequest(domain=domain, outcome=audit_pb2.AUDIT_OUTCOME_DENIED))
     return [entry.record for entry in reply.entries]
 
 
@@ -143,9 +139,7 @@ async def audit_of(client: AsyncClient, domain: str, resource: str) -> list[audi
     token = ""
     while True:
         reply = await client.call(
-            audit_pb2.ListAuditEntriesRequest(
-                domain=domain, resource=resource, page_size=AUDIT_PAGE, page_token=token
-            )
+            audit_pb2.ListAuditEntriesRequest(domain=domain, resource=resource, page_size=AUDIT_PAGE, page_token=token)
         )
         found += [entry.record for entry in reply.entries]
         token = reply.next_page_token

@@ -8,15 +8,7 @@ from souverix.v1 import conflict_pb2, policy_pb2
 from tools.lab.display import duration
 from tools.tour.partition import COMPONENT, POLICY, channel_of
 from tools.tour.questions import document_of, fetch_conflicts, node_at, policy_at
-from tools.tour.stage import (
-    GLOBAL,
-    REAL_NODE,
-    REGION_A,
-    ZONE_A1,
-    Seen,
-    Stage,
-    expect,
-)
+from tools.tour.stage import GLOBAL, REAL_NODE, REGION_A, ZONE_A1, Seen, Stage, expect
 
 #: Domains that must agree on the zone's policy.
 PATH = (ZONE_A1, REGION_A, GLOBAL)
@@ -26,9 +18,7 @@ async def heal_and_converge(stage: Stage) -> str:
     """Restores the link, and waits until all have the same values and the conflict is recorded."""
     stage.heal()
     stage.display.happened("reconnected the zone")
-    policies, took_s = await stage.until(
-        "waiting for the policy to converge", lambda: _agreed(stage)
-    )
+    policies, took_s = await stage.until("waiting for the policy to converge", lambda: _agreed(stage))
     winner = policies[0]
     stage.display.happened(f"{', '.join(PATH)} converged on channel {channel_of(winner)}", took_s)
     conflict, recorded_s = await stage.until(
@@ -40,8 +30,7 @@ async def heal_and_converge(stage: Stage) -> str:
     expect(len(values) == 2, f"expected 2 values in the conflict record, found {len(values)}")
     expect(
         values[0].winner and values[0].controller == winner.last_controller,
-        f"the conflict winner is {values[0].controller}, but the policy was written by "
-        f"{winner.last_controller}",
+        f"the conflict winner is {values[0].controller}, but the policy was written by {winner.last_controller}",
     )
     expect(
         conflict.win_reason == conflict_pb2.WIN_REASON_LATER_WRITE,
@@ -82,9 +71,7 @@ async def _open_conflict(stage: Stage) -> Seen[conflict_pb2.Conflict]:
 def _show_conflict(stage: Stage, conflict: conflict_pb2.Conflict) -> None:
     rows = []
     for candidate in conflict.values:
-        channel = document_of(candidate.value)["components"][COMPONENT]["configuration"]["radio"][
-            "channel"
-        ]
+        channel = document_of(candidate.value)["components"][COMPONENT]["configuration"]["radio"]["channel"]
         rows.append(
             (
                 "winner" if candidate.winner else "loser",

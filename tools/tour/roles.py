@@ -6,12 +6,7 @@ from collections.abc import Sequence
 
 from souverix.client import AsyncClient
 from souverix.v1 import access_pb2, options_pb2
-from tools.tour.stage import (
-    GLOBAL,
-    Stage,
-    administrator,
-    new_request_id,
-)
+from tools.tour.stage import GLOBAL, Stage, administrator, new_request_id
 
 DOMAIN_ADMIN = options_pb2.ROLE_DOMAIN_ADMIN
 

@@ -29,9 +29,7 @@ async def roll_out(stage: Stage) -> str:
     region, zone = stage.client(REGION_A), stage.client(ZONE_A1)
     for node, domain in TILLS.items():
         await _start_till(stage, node, domain)
-    await stage.until(
-        "waiting for the tills to appear at the region", lambda: _run(region, TILLS, "")
-    )
+    await stage.until("waiting for the tills to appear at the region", lambda: _run(region, TILLS, ""))
 
     await _offer(stage, "5.0", "good")
     ctl = souverixctl(stage, REGION_A)
@@ -40,9 +38,7 @@ async def roll_out(stage: Stage) -> str:
         f"{ctl} create policy {POLICY} --node-tag {COMPONENT} --version {COMPONENT}=5.0 --soak-time 1s "
         f"--wave 'canary: id = {CANARY}'",
     )
-    _, first_s = await stage.until(
-        "waiting for version 5.0 to roll out", lambda: _run(region, TILLS, "5.0")
-    )
+    _, first_s = await stage.until("waiting for version 5.0 to roll out", lambda: _run(region, TILLS, "5.0"))
     stage.display.happened("all tills are running version 5.0", first_s)
 
     await _offer(stage, "5.1", "bad")
@@ -54,14 +50,10 @@ async def roll_out(stage: Stage) -> str:
     await _offer(stage, "5.2", "good")
     await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.2")
     far = [node for node, domain in TILLS.items() if domain == ZONE_A1]
-    await stage.until(
-        f"waiting for the first till in {ZONE_A1} to update", lambda: _begun(zone, far, "5.2")
-    )
+    await stage.until(f"waiting for the first till in {ZONE_A1} to update", lambda: _begun(zone, far, "5.2"))
     stage.cut()
     stage.display.happened(f"disconnected {ZONE_A1} from its region")
-    _, alone_s = await stage.until(
-        "waiting for the zone to finish the rollout", lambda: _run(zone, far, "5.2")
-    )
+    _, alone_s = await stage.until("waiting for the zone to finish the rollout", lambda: _run(zone, far, "5.2"))
     stage.display.happened(f"{ZONE_A1} finished the rollout while disconnected", alone_s)
     stage.heal()
 
@@ -76,9 +68,7 @@ async def roll_out(stage: Stage) -> str:
 
 async def _start_till(stage: Stage, node: str, domain: str) -> None:
     spec = node_pb2.NodeSpec(tags=[COMPONENT])
-    await stage.client(domain).call(
-        node_pb2.CreateNodeRequest(domain=domain, node_id=node, spec=spec)
-    )
+    await stage.client(domain).call(node_pb2.CreateNodeRequest(domain=domain, node_id=node, spec=spec))
     directory = stage.federation.directory / node
     directory.mkdir()
     settings = directory / "node.toml"
@@ -134,6 +124,4 @@ async def _paused(client: AsyncClient) -> Seen[bool]:
     name = f"domains/{REGION_A}/policies/{POLICY.partition('/')[2]}"
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
     state = rollout_pb2.RolloutState.Name(rollout.state).removeprefix("ROLLOUT_STATE_")
-    return Seen(
-        f"the rollout is {state}", rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED or None
-    )
+    return Seen(f"the rollout is {state}", rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED or None)

@@ -146,9 +146,7 @@ class Stage:
         """
         return self._client(domain, [self.federation.address(domain, number)], "", of or domain, 0)
 
-    def _client(
-        self, domain: str, addresses: list[str], principal: str, of: str, retry_for_s: float
-    ) -> AsyncClient:
+    def _client(self, domain: str, addresses: list[str], principal: str, of: str, retry_for_s: float) -> AsyncClient:
         principal = principal or administrator(of)
         certificates = self.federation.certificates
         context = Context(
@@ -195,9 +193,7 @@ class Stage:
                 line.show(seen.text, seen.share)
                 self._check_processes()
                 if line.elapsed_s > timeout_s:
-                    raise StepFailed(
-                        f"timed out after {timeout_s:g} s {what}; last status: {seen.text}"
-                    )
+                    raise StepFailed(f"timed out after {timeout_s:g} s {what}; last status: {seen.text}")
                 await asyncio.sleep(POLL_S)
 
     def remember_processes(self) -> None:
@@ -224,9 +220,7 @@ class Stage:
             code = running.process.poll()
             if code is not None:
                 lines = running.log_path.read_text(errors="replace").splitlines()[-8:]
-                raise StepFailed(
-                    "\n".join([f"{running.name} exited unexpectedly (exit code {code})", *lines])
-                )
+                raise StepFailed("\n".join([f"{running.name} exited unexpectedly (exit code {code})", *lines]))
 
 
 @contextlib.asynccontextmanager

@@ -42,9 +42,7 @@ async def start(stage: Stage) -> str:
     stage.display.happened(f"all connected domains are in sync; {ISLAND} is air-gapped", took_s)
     for plan in LINKED:
         await appoint(stage, plan.domain)
-    stage.display.happened(
-        f"{administrator(GLOBAL)} granted domain-admin to each connected domain's administrator"
-    )
+    stage.display.happened(f"{administrator(GLOBAL)} granted domain-admin to each connected domain's administrator")
     await open_console(stage)
 
     federation.start_agent(ZONE_A1, REAL_NODE)
@@ -52,9 +50,7 @@ async def start(stage: Stage) -> str:
         federation.start_simulated_agents(zone, count, seed)
     stage.remember_processes()
     stage.display.say(f"started this host's agent in {ZONE_A1}, and {NODES - 1} simulated agents")
-    _, took_s = await stage.until(
-        "waiting for the nodes to appear at global", lambda: _visible(stage)
-    )
+    _, took_s = await stage.until("waiting for the nodes to appear at global", lambda: _visible(stage))
     stage.display.happened(f"{NODES} of {NODES} nodes visible at global", took_s)
     await _show_tree(stage)
     return f"{len(LINKED)} links in sync, {NODES} nodes visible at global"
@@ -66,8 +62,7 @@ async def _leaders(stage: Stage) -> Seen[bool]:
         # Roles are given later. Until then, only the administrators in the controllers' configuration may call.
         of = ISLAND if plan.air_gapped else GLOBAL
         answers = await asyncio.gather(
-            *(status_of(stage.replica(plan.domain, n + 1, of=of)) for n in range(plan.replicas)),
-            return_exceptions=True,
+            *(status_of(stage.replica(plan.domain, n + 1, of=of)) for n in range(plan.replicas)), return_exceptions=True
         )
         statuses = [a for a in answers if isinstance(a, controller_pb2.GetStatusResponse)]
         complete = len(statuses) == plan.replicas

@@ -59,8 +59,7 @@ STEPS: Sequence[Step] = (
     ),
     Step(
         "Partition",
-        "A zone is disconnected and keeps working. Both sides change one policy, and converge after "
-        "reconnecting.",
+        "A zone is disconnected and keeps working. Both sides change one policy, and converge after reconnecting.",
         _partition_and_heal,
     ),
     Step(
@@ -74,9 +73,7 @@ STEPS: Sequence[Step] = (
         roll_out,
     ),
     Step(
-        "Air gap",
-        "A command reaches the island in one signed file, and its result returns in another.",
-        cross_the_gap,
+        "Air gap", "A command reaches the island in one signed file, and its result returns in another.", cross_the_gap
     ),
 )
 
@@ -118,9 +115,7 @@ def show_summary(stage: Stage, outcomes: Sequence[Outcome]) -> None:
         for outcome in outcomes
     ]
     rows += [
-        (str(number), step.title, "skipped", "", "")
-        for number, step in enumerate(STEPS, 1)
-        if number > len(outcomes)
+        (str(number), step.title, "skipped", "", "") for number, step in enumerate(STEPS, 1) if number > len(outcomes)
     ]
     total_s = sum(outcome.took_s for outcome in outcomes)
     rows.append(("", "Total", "", duration(total_s), ""))

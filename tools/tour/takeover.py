@@ -52,10 +52,7 @@ class Writer:
         """Writes until `stopping` is set. Raises `ApiError` if a write is refused."""
         created = await self.client.call(
             policy_pb2.CreatePolicyRequest(
-                domain=REGION_A,
-                policy_id=self.policy,
-                spec=_count(0),
-                request_id=new_request_id(self.policy),
+                domain=REGION_A, policy_id=self.policy, spec=_count(0), request_id=new_request_id(self.policy)
             )
         )
         etag = created.policy.etag
@@ -63,9 +60,7 @@ class Writer:
             request_id = new_request_id(self.policy)
             reply = await self.client.call(
                 policy_pb2.UpdatePolicyRequest(
-                    policy=policy_pb2.Policy(
-                        name=self.name, spec=_count(len(self.acknowledged) + 1), etag=etag
-                    ),
+                    policy=policy_pb2.Policy(name=self.name, spec=_count(len(self.acknowledged) + 1), etag=etag),
                     request_id=request_id,
                 )
             )
@@ -84,14 +79,9 @@ class Writer:
 async def kill_the_leader(stage: Stage) -> str:
     """Kills the leader while clients write, and checks afterwards that every acknowledged write exists."""
     names = [f"counter-{number}" for number in range(1, WRITERS + 1)]
-    writers = [
-        Writer(stage.client(REGION_A, f"user:writer-{number}"), name)
-        for number, name in enumerate(names, 1)
-    ]
+    writers = [Writer(stage.client(REGION_A, f"user:writer-{number}"), name) for number, name in enumerate(names, 1)]
     people = [writer.client.context.principal for writer in writers]
-    await give_role(
-        stage.client(REGION_A), REGION_A, DOMAIN_ADMIN, people, "clients for the failover step"
-    )
+    await give_role(stage.client(REGION_A), REGION_A, DOMAIN_ADMIN, people, "clients for the failover step")
     notes = len(stage.notes)
     tasks = [asyncio.create_task(writer.run(), name=writer.policy) for writer in writers]
     try:
@@ -106,8 +96,7 @@ async def kill_the_leader(stage: Stage) -> str:
     total = sum(len(writer.acknowledged) for writer in writers)
     await _check_nothing_lost(stage, writers)
     stage.display.happened(
-        f"all {total} acknowledged writes were applied exactly once, with {len(stage.notes) - notes} "
-        "RPC retries"
+        f"all {total} acknowledged writes were applied exactly once, with {len(stage.notes) - notes} RPC retries"
     )
     # Only now: as a standby, it could have answered the check without the last writes.
     stage.federation.start_controller(REGION_A, killed)
@@ -117,9 +106,7 @@ async def kill_the_leader(stage: Stage) -> str:
     return f"failed over in {duration(took_over_s)}; {total} writes, none lost or duplicated"
 
 
-async def _kill_under_writes(
-    stage: Stage, writers: list[Writer], tasks: list[asyncio.Task[None]]
-) -> tuple[int, float]:
+async def _kill_under_writes(stage: Stage, writers: list[Writer], tasks: list[asyncio.Task[None]]) -> tuple[int, float]:
     """Kills the leader and waits for the take-over.
 
     Returns the number of the killed replica, and the longest time that a client waited, in seconds.
@@ -145,9 +132,7 @@ async def _kill_under_writes(
     return leader, gap_s
 
 
-async def _acknowledged(
-    writers: list[Writer], tasks: list[asyncio.Task[None]], wanted: int
-) -> Seen[bool]:
+async def _acknowledged(writers: list[Writer], tasks: list[asyncio.Task[None]], wanted: int) -> Seen[bool]:
     for task in tasks:
         if task.done():
             task.result()
@@ -174,10 +159,7 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
         count = len(writer.acknowledged)
         policy = await policy_at(stage.client(REGION_A), writer.name)
         value = int(document_of(policy.spec.components["counter"].configuration)["count"])
-        expect(
-            value == count,
-            f"the counter in {writer.name} is {value}, but {count} writes were acknowledged",
-        )
+        expect(value == count, f"the counter in {writer.name} is {value}, but {count} writes were acknowledged")
         records = await audit_of(stage.client(REGION_A), REGION_A, writer.name)
         found = Counter(record.request_id for record in records)
         lost = [request for request in writer.acknowledged if not found[request]]
@@ -189,13 +171,8 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
         level = 0
         for writer in writers:
             policy = await policy_at(stage.client(GLOBAL), writer.name)
-            level += policy.spec.components["counter"].configuration["count"] == len(
-                writer.acknowledged
-            )
-        return Seen(
-            f"{level}/{WRITERS} counters are up to date at {GLOBAL}",
-            True if level == WRITERS else None,
-        )
+            level += policy.spec.components["counter"].configuration["count"] == len(writer.acknowledged)
+        return Seen(f"{level}/{WRITERS} counters are up to date at {GLOBAL}", True if level == WRITERS else None)
 
     _, took_s = await stage.until(f"waiting for the writes to reach {GLOBAL}", at_global)
     stage.display.happened(f"all writes were replicated to {GLOBAL}", took_s)
@@ -213,9 +190,7 @@ async def _back_to_two(stage: Stage) -> None:
         return Seen(f"{live}/{len(links)} links of {REGION_A} live", done or None)
 
     _, took_s = await stage.until("waiting for the region to recover", standing)
-    stage.display.happened(
-        "the killed replica rejoined as a standby, and all peers have reconnected", took_s
-    )
+    stage.display.happened("the killed replica rejoined as a standby, and all peers have reconnected", took_s)
 
 
 async def _remove(stage: Stage, names: list[str]) -> None:

@@ -27,29 +27,9 @@ from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.archive.segment import (
-    SEGMENT_BYTES,
-    SEGMENT_COMMITS,
-    Segment,
-    SegmentContent,
-    build_segment,
-)
-from controller.eventlog.errors import (
-    HashUnknown,
-    LogCorrupt,
-    LogRequestRejected,
-    LogUnavailable,
-    Trimmed,
-)
-from controller.eventlog.port import (
-    CommitAt,
-    Head,
-    Leadership,
-    LeadershipLease,
-    Log,
-    StoredLog,
-    StoreUsage,
-)
+from controller.eventlog.archive.segment import SEGMENT_BYTES, SEGMENT_COMMITS, Segment, SegmentContent, build_segment
+from controller.eventlog.errors import HashUnknown, LogCorrupt, LogRequestRejected, LogUnavailable, Trimmed
+from controller.eventlog.port import CommitAt, Head, Leadership, LeadershipLease, Log, StoredLog, StoreUsage
 
 #: Number of decompressed segments to cache (about 5 MiB each): one for a sequential reader, the rest for random reads.
 MAX_CACHED_SEGMENTS = 4
@@ -100,11 +80,7 @@ async def read_segment_commits(
     size_bytes = 0
     while size_bytes < SEGMENT_BYTES and len(commits) < SEGMENT_COMMITS:
         page = await log.read(first_offset + len(commits), SEGMENT_BYTES - size_bytes)
-        page = [
-            commit_at
-            for commit_at in page[: SEGMENT_COMMITS - len(commits)]
-            if commit_at[0] < end_offset
-        ]
+        page = [commit_at for commit_at in page[: SEGMENT_COMMITS - len(commits)] if commit_at[0] < end_offset]
         if not page:
             return commits, False
         commits += page
@@ -115,9 +91,7 @@ async def read_segment_commits(
 class ArchivedLog:
     """A log that is backed by a store and an archive."""
 
-    def __init__(
-        self, log: StoredLog, directory: ArchiveDirectory, limit_bytes: int | None = None
-    ) -> None:
+    def __init__(self, log: StoredLog, directory: ArchiveDirectory, limit_bytes: int | None = None) -> None:
         self.directory = directory
         self._limit_bytes = limit_bytes
         #: The most recent result of `measure_storage`, or None before the first call.
@@ -375,9 +349,7 @@ class ArchivedLog:
         await self._refresh()
         on_disk = await asyncio.to_thread(self.directory.segments, self._start.nonce)
         replaced_segments = [
-            segment
-            for segment in on_disk
-            if self._is_replaced(segment) and (only is None or segment in only)
+            segment for segment in on_disk if self._is_replaced(segment) and (only is None or segment in only)
         ]
         await asyncio.to_thread(self.directory.delete, replaced_segments)
         return len(replaced_segments)
@@ -389,11 +361,7 @@ class ArchivedLog:
     def _is_replaced(self, segment: Segment) -> bool:
         """Return whether a more recently pruned segment covers the whole offset range of `segment`."""
         active_segment = self._find_segment(segment.first)
-        return (
-            active_segment is not None
-            and active_segment.level > segment.level
-            and segment.end <= active_segment.end
-        )
+        return active_segment is not None and active_segment.level > segment.level and segment.end <= active_segment.end
 
     # Reading segments.
 
@@ -419,10 +387,7 @@ class ArchivedLog:
         LogError.
         """
         async with self._fetch_lock:
-            while (
-                self._fetch_segment is not None
-                and (first_offset := self._first_available_offset) > offset
-            ):
+            while self._fetch_segment is not None and (first_offset := self._first_available_offset) > offset:
                 if (data := await self._fetch_segment(first_offset - 1)) is None:
                     return
                 try:
@@ -441,8 +406,7 @@ class ArchivedLog:
         oldest = self._segments[0] if self._segments else None
         if (
             oldest is not None
-            and (segment.nonce, segment.end, segment.hash_after)
-            == (oldest.nonce, oldest.first, oldest.hash_before)
+            and (segment.nonce, segment.end, segment.hash_after) == (oldest.nonce, oldest.first, oldest.hash_before)
             and segment.first not in self._untrusted_ends
         ):
             self._segments = [segment, *self._segments]
@@ -452,11 +416,7 @@ class ArchivedLog:
     @property
     def _first_available_offset(self) -> int:
         """The first offset of the contiguous range of commits that is available locally."""
-        return (
-            self._segments[0].first
-            if self.archived_to >= self.start and self._segments
-            else self.start
-        )
+        return self._segments[0].first if self.archived_to >= self.start and self._segments else self.start
 
     async def _load_content(self, offset: int) -> SegmentContent:
         """Return the content of the archived segment that contains `offset`. Raises LogCorrupt, LogUnavailable."""
@@ -529,17 +489,13 @@ class ArchivedLog:
             chain.append(newest)
             newest = by_end.get((newest.first, newest.hash_before))
         self._segments = chain[::-1]
-        self._untrusted_ends = {segment.end for segment in on_disk} - {
-            segment.end for segment in chain
-        }
+        self._untrusted_ends = {segment.end for segment in on_disk} - {segment.end for segment in chain}
 
     async def _find_newest_trusted(self, on_disk: Sequence[Segment]) -> Segment | None:
         """Return the newest segment whose final hash matches the store's hash chain, or None."""
         head = await self.store.head()
         start = self._start
-        for segment in sorted(
-            on_disk, key=lambda segment: (segment.end, segment.level), reverse=True
-        ):
+        for segment in sorted(on_disk, key=lambda segment: (segment.end, segment.level), reverse=True):
             if not start.next_offset <= segment.end <= head.next_offset:
                 continue
             if segment.end == start.next_offset:

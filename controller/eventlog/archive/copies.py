@@ -53,9 +53,7 @@ class SegmentCopies:
         except AlreadyExistsError:
             pass  # Another replica has already copied the file.
         except BaseError as error:
-            raise LogUnavailable(
-                f"failed to copy {file.name} to {self.location}: {_first_line(error)}"
-            ) from error
+            raise LogUnavailable(f"failed to copy {file.name} to {self.location}: {_first_line(error)}") from error
         self._existing_names.add(file.name)
         return True
 

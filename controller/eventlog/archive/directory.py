@@ -103,9 +103,7 @@ class ArchiveDirectory:
         try:
             content = decode_segment(data)
         except LogCorrupt as error:
-            raise LogCorrupt(
-                f"{path}: {error}; copy it from another replica's archive or from a backup"
-            ) from error
+            raise LogCorrupt(f"{path}: {error}; copy it from another replica's archive or from a backup") from error
         if content.segment != segment:
             raise LogCorrupt(
                 f"the content of segment {path} does not match its file name; copy it from "

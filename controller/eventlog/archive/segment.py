@@ -134,32 +134,18 @@ def encode_segment(segment: Segment, commits: Sequence[CommitAt]) -> bytes:
     )
     if segment.level:
         header += _PRUNED_HEADER.pack(segment.level, hashlib.sha256(content).digest())
-    compressed = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL, write_checksum=True).compress(
-        content
-    )
+    compressed = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL, write_checksum=True).compress(content)
     return header + compressed
 
 
 def decode_header(data: bytes) -> Segment:
     """Parse the header of a segment file. Raises LogCorrupt."""
     is_pruned = data.startswith(_PRUNED_FORMAT)
-    if len(data) < (MAX_HEADER_BYTES if is_pruned else HEADER_BYTES) or not (
-        is_pruned or data.startswith(_FORMAT)
-    ):
+    if len(data) < (MAX_HEADER_BYTES if is_pruned else HEADER_BYTES) or not (is_pruned or data.startswith(_FORMAT)):
         raise LogCorrupt("not a log segment, or unsupported segment format")
-    _, nonce, first_offset, commit_count, size_bytes, initial_hash, final_hash = (
-        _HEADER.unpack_from(data)
-    )
+    _, nonce, first_offset, commit_count, size_bytes, initial_hash, final_hash = _HEADER.unpack_from(data)
     level = _PRUNED_HEADER.unpack_from(data, HEADER_BYTES)[0] if is_pruned else 0
-    return Segment(
-        nonce,
-        first_offset,
-        first_offset + commit_count,
-        initial_hash,
-        final_hash,
-        size_bytes,
-        level,
-    )
+    return Segment(nonce, first_offset, first_offset + commit_count, initial_hash, final_hash, size_bytes, level)
 
 
 def decode_segment(data: bytes) -> SegmentContent:

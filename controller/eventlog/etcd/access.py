@@ -61,9 +61,7 @@ class EtcdAccess:
     def addresses(self) -> tuple[str, ...]:
         """Return the endpoints as gRPC targets. Raises EtcdRequestRejected if they are missing or invalid."""
         if not self.endpoints:
-            raise EtcdRequestRejected(
-                "no etcd endpoint is configured; specify at least one as host:port"
-            )
+            raise EtcdRequestRejected("no etcd endpoint is configured; specify at least one as host:port")
         return tuple(self._parse_endpoint(endpoint) for endpoint in self.endpoints)
 
     def _parse_endpoint(self, endpoint: str) -> str:
@@ -80,7 +78,6 @@ class EtcdAccess:
             raise EtcdRequestRejected(f"etcd endpoint {endpoint}: expected host:port")
         if self.tls is None and not is_loopback(host):
             raise EtcdRequestRejected(
-                f"etcd endpoint {endpoint} is not a loopback address and requires TLS; configure the "
-                "etcd TLS files"
+                f"etcd endpoint {endpoint} is not a loopback address and requires TLS; configure the etcd TLS files"
             )
         return address

@@ -63,9 +63,7 @@ class Etcd(EtcdConnection):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def range(
-        self, key: bytes, range_end: bytes = b"", *, limit: int = 0
-    ) -> pb.RangeResponse:
+    async def range(self, key: bytes, range_end: bytes = b"", *, limit: int = 0) -> pb.RangeResponse:
         """Perform a linearizable read of a key or key range.
 
         Raises EtcdUnavailable, ReplyTooLarge, EtcdRequestRejected.
@@ -79,10 +77,7 @@ class Etcd(EtcdConnection):
         return await self.call(lambda member: member.kv.Put, request, write=True)
 
     async def txn(
-        self,
-        compare: Sequence[pb.Compare],
-        success: Sequence[pb.RequestOp],
-        failure: Sequence[pb.RequestOp] = (),
+        self, compare: Sequence[pb.Compare], success: Sequence[pb.RequestOp], failure: Sequence[pb.RequestOp] = ()
     ) -> pb.TxnResponse:
         """Atomically run `success` if all comparisons are true, and `failure` otherwise.
 
@@ -97,9 +92,7 @@ class Etcd(EtcdConnection):
         Raises Compacted and the same errors as `put`.
         """
         request = pb.CompactionRequest(revision=revision, physical=True)
-        await self.call(
-            lambda member: member.kv.Compact, request, write=True, attempt_timeout_s=timeout_s
-        )
+        await self.call(lambda member: member.kv.Compact, request, write=True, attempt_timeout_s=timeout_s)
 
     async def defragment(self, timeout_s: float) -> None:
         """Defragment the connected member, which serves no requests until it has finished.
@@ -118,9 +111,7 @@ class Etcd(EtcdConnection):
 
         Raises EtcdUnavailable, and AccessDenied if this etcd version requires the root role.
         """
-        return await self.call(
-            lambda member: member.maintenance.Status, pb.StatusRequest(), write=False
-        )
+        return await self.call(lambda member: member.maintenance.Status, pb.StatusRequest(), write=False)
 
     def watch(
         self, key: bytes, range_end: bytes = b"", *, start_revision: int

@@ -174,12 +174,7 @@ class EtcdConnection:
         await asyncio.gather(*self._closing_channels, return_exceptions=True)
 
     async def call(
-        self,
-        method: MethodSelector[T],
-        request: Any,
-        *,
-        write: bool,
-        attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
+        self, method: MethodSelector[T], request: Any, *, write: bool, attempt_timeout_s: float = ATTEMPT_TIMEOUT_S
     ) -> T:
         """Send a unary request, with a timeout of `attempt_timeout_s` per attempt.
 
@@ -238,12 +233,8 @@ class EtcdConnection:
                     self._member = await self._connect()
                 return self._member
         except TimeoutError as error:
-            details = "; ".join(
-                f"{address}: {failure}" for address, failure in self._failures.items()
-            )
-            raise EtcdUnavailable(
-                f"no etcd member is reachable ({details or 'timed out'})"
-            ) from error
+            details = "; ".join(f"{address}: {failure}" for address, failure in self._failures.items())
+            raise EtcdUnavailable(f"no etcd member is reachable ({details or 'timed out'})") from error
 
     async def probe_endpoints(self, key: bytes) -> dict[str, EndpointHealth]:
         """Return the health of every endpoint, by address. This only requires permission to read `key`.
@@ -258,9 +249,7 @@ class EtcdConnection:
         request, token = pb.RangeRequest(key=key, serializable=True), self._token
         member = self._open_channel(address)
         try:
-            reply = await member.kv.Range(
-                request, timeout=ATTEMPT_TIMEOUT_S, metadata=self.metadata
-            )
+            reply = await member.kv.Range(request, timeout=ATTEMPT_TIMEOUT_S, metadata=self.metadata)
         except AioRpcError as error:
             failure = translate_error(error)
             if isinstance(failure, TokenStale):
@@ -278,9 +267,7 @@ class EtcdConnection:
             self._close_later(member)
             self._member = None
 
-    async def renew_token(
-        self, stale_token: str | None, failure: EtcdError, deadline_s: float
-    ) -> None:
+    async def renew_token(self, stale_token: str | None, failure: EtcdError, deadline_s: float) -> None:
         """Reauthenticate after etcd rejected `stale_token`. Raises AccessDenied if authentication fails."""
         if self._access.password is None:
             raise AccessDenied(f"{failure}; configure an etcd user and password") from failure
@@ -382,9 +369,7 @@ class EtcdConnection:
     def _close_later(self, member: MemberChannel) -> None:
         # Closing immediately would fail in-flight RPCs that may still succeed.
         async def drain() -> None:
-            await asyncio.gather(
-                member.channel.close(CHANNEL_GRACE_S), asyncio.sleep(CHANNEL_GRACE_S)
-            )
+            await asyncio.gather(member.channel.close(CHANNEL_GRACE_S), asyncio.sleep(CHANNEL_GRACE_S))
 
         task = spawn(drain(), on_failure=None)
         task.add_done_callback(lambda _: member.blocking_channel.close())
@@ -413,9 +398,7 @@ class EtcdConnection:
                 member.auth.Authenticate(request, timeout=ATTEMPT_TIMEOUT_S)
             )
         except (EtcdRequestRejected, TokenStale) as error:
-            raise AccessDenied(
-                f"etcd authentication failed for user {password.user!r}: {error}"
-            ) from error
+            raise AccessDenied(f"etcd authentication failed for user {password.user!r}: {error}") from error
         return reply.token
 
 
@@ -430,9 +413,7 @@ async def _await_response(call: Awaitable[T]) -> T:
         raise translate_error(error) from error
 
 
-async def _get_status_if_permitted(
-    member: MemberChannel, token: str | None
-) -> pb.StatusResponse | None:
+async def _get_status_if_permitted(member: MemberChannel, token: str | None) -> pb.StatusResponse | None:
     """Return the member's status, or None if access is denied.
 
     Depending on the etcd version, Status is open to everyone, to authenticated users, or only to the root role.

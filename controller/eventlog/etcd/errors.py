@@ -56,9 +56,7 @@ class Compacted(EtcdError):
     """The requested revision was compacted. `revision` is the oldest available revision, or 0 if unknown."""
 
     def __init__(self, revision: int) -> None:
-        super().__init__(
-            f"the requested revision was compacted; the oldest available revision is {revision}"
-        )
+        super().__init__(f"the requested revision was compacted; the oldest available revision is {revision}")
         self.revision = revision
 
 
@@ -89,9 +87,7 @@ _INVALID_TOKEN_MESSAGES = (
     "etcdserver: user name is empty",
 )
 _SPACE_EXCEEDED = "etcdserver: mvcc: database space exceeded"
-QUOTA_EXCEEDED_HINT = (
-    "increase the etcd quota, or compact and defragment every member; then disarm the NOSPACE alarm"
-)
+QUOTA_EXCEEDED_HINT = "increase the etcd quota, or compact and defragment every member; then disarm the NOSPACE alarm"
 """The remedy shown to operators when etcd's quota is exceeded."""
 _PERMANENT_CODES = frozenset(
     {

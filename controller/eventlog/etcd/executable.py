@@ -66,12 +66,8 @@ def detect_etcd_version(executable: str) -> tuple[int, int]:
         raise LogRequestRejected(f"cannot run {executable}: {error}") from error
     match = re.search(r"^etcd Version: ((\d+)\.(\d+)\S*)", output, re.MULTILINE)
     if match is None:
-        raise LogRequestRejected(
-            f"`{executable} --version` did not print an etcd version: {output.strip()[:200]!r}"
-        )
+        raise LogRequestRejected(f"`{executable} --version` did not print an etcd version: {output.strip()[:200]!r}")
     version, major, minor = match.groups()
     if (int(major), int(minor)) < MIN_VERSION or has_data_loss_bug(version):
-        raise LogRequestRejected(
-            f"{executable} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported"
-        )
+        raise LogRequestRejected(f"{executable} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported")
     return int(major), int(minor)

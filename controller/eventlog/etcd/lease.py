@@ -20,19 +20,8 @@ from queue import SimpleQueue
 
 import grpc
 
-from controller.eventlog.etcd.connection import (
-    EtcdConnection,
-    MemberChannel,
-    Metadata,
-    RetryBackoff,
-)
-from controller.eventlog.etcd.errors import (
-    AccessDenied,
-    EtcdError,
-    NoResponse,
-    TokenStale,
-    translate_error,
-)
+from controller.eventlog.etcd.connection import EtcdConnection, MemberChannel, Metadata, RetryBackoff
+from controller.eventlog.etcd.errors import AccessDenied, EtcdError, NoResponse, TokenStale, translate_error
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.tasks import spawn
 
@@ -57,9 +46,7 @@ def now_s() -> float:
 class Lease:
     """A granted lease, kept alive until it is revoked or lost."""
 
-    def __init__(
-        self, connection: EtcdConnection, lease_id: int, ttl_s: int, sent_s: float
-    ) -> None:
+    def __init__(self, connection: EtcdConnection, lease_id: int, ttl_s: int, sent_s: float) -> None:
         self._connection = connection
         self.lease_id = lease_id
         self.ttl_s = ttl_s
@@ -148,9 +135,7 @@ class Lease:
             self._connection.mark_unhealthy(member)
         raise failure
 
-    async def _renew_token(
-        self, member: MemberChannel, stale_token: str | None, failure: EtcdError
-    ) -> None:
+    async def _renew_token(self, member: MemberChannel, stale_token: str | None, failure: EtcdError) -> None:
         """Log in again, leaving half of the lease's remaining time for another member in case this one hangs."""
         timeout_s = self._remaining_s() / 2
         deadline_s = time.monotonic() + timeout_s
@@ -160,9 +145,7 @@ class Lease:
                 await self._connection.renew_token(stale_token, failure, deadline_s)
         except TimeoutError as error:
             self._connection.mark_unhealthy(member)
-            raise NoResponse(
-                f"login to {member.address} timed out after {timeout_s:.2f} s"
-            ) from error
+            raise NoResponse(f"login to {member.address} timed out after {timeout_s:.2f} s") from error
 
     def _send(self, member: MemberChannel, metadata: Metadata) -> Future[EtcdError | None]:
         """Start a keep-alive without blocking. The future yields its error, or None once its response is applied."""

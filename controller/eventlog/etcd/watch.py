@@ -34,15 +34,11 @@ async def watch(
         range_end: The exclusive end of the range, or empty to watch a single key.
         start_revision: The first revision to report.
     """
-    request = pb.WatchCreateRequest(
-        key=key, range_end=range_end, start_revision=start_revision, fragment=True
-    )
+    request = pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=start_revision, fragment=True)
     member = await connection.get_member(time.monotonic() + CALL_TIMEOUT_S)
     call = member.watch.Watch(metadata=connection.metadata)
     try:
-        await asyncio.wait_for(
-            call.write(pb.WatchRequest(create_request=request)), ATTEMPT_TIMEOUT_S
-        )
+        await asyncio.wait_for(call.write(pb.WatchRequest(create_request=request)), ATTEMPT_TIMEOUT_S)
         while True:
             # Cancelling a read cancels the whole call, so the timeout must leave the read running.
             read_task = asyncio.ensure_future(call.read())

@@ -77,8 +77,7 @@ class AccessChecks(ServicePart):
         if rule is None:
             raise InvalidField(
                 "method",
-                f"{request.method[:160]!r} is not a known RPC; use the form "
-                "souverix.v1.NodeService/UpdateNode",
+                f"{request.method[:160]!r} is not a known RPC; use the form souverix.v1.NodeService/UpdateNode",
             )
         domain = check_id(request.domain or self._own_domain, "domain")
         principal = self._authorizer.resolve_principal(caller)
@@ -99,9 +98,7 @@ class AccessChecks(ServicePart):
             reason=str(denial) if denial is not None and self._authorizer.enforced else "",
         )
 
-    async def who_am_i(
-        self, request: access_pb2.WhoAmIRequest, caller: Caller
-    ) -> access_pb2.WhoAmIResponse:
+    async def who_am_i(self, request: access_pb2.WhoAmIRequest, caller: Caller) -> access_pb2.WhoAmIResponse:
         """Returns the caller's identity, credential expiry and roles."""
         credential = get_current_identity()
         grants = self._authorizer.grants().for_principal(self._authorizer.resolve_principal(caller))
@@ -120,9 +117,7 @@ class AccessChecks(ServicePart):
             token_issuer=credential.issuer if isinstance(credential, TokenIdentity) else "",
             expire_time=credential.not_after if credential is not None else None,
             grants=[
-                access_pb2.RoleGrant(
-                    role=_role_to_proto(grant.role), domain=grant.domain, binding=grant.binding
-                )
+                access_pb2.RoleGrant(role=_role_to_proto(grant.role), domain=grant.domain, binding=grant.binding)
                 for grant in sorted(grants)
             ],
             enforced=self._authorizer.enforced,
@@ -130,9 +125,7 @@ class AccessChecks(ServicePart):
 
     def _require_domain_admin(self, caller: Caller, domain: str) -> None:
         principal = self._authorizer.resolve_principal(caller)
-        if self._authorizer.enforced and not self._authorizer.grants().has_role(
-            principal, Role.DOMAIN_ADMIN, domain
-        ):
+        if self._authorizer.enforced and not self._authorizer.grants().has_role(principal, Role.DOMAIN_ADMIN, domain):
             raise AccessDenied(
                 f"checking another principal's permissions in domain {domain} requires the domain-admin role",
                 principal=caller.principal,

@@ -30,9 +30,7 @@ WARN_INTERVAL_S = 3600.0
 class CertificateReloader:
     """Reloads the certificate files when they change. Runs on both the leader and standbys."""
 
-    def __init__(
-        self, authenticator: CertificateAuthenticator, changes: Changes, addresses: Sequence[str]
-    ) -> None:
+    def __init__(self, authenticator: CertificateAuthenticator, changes: Changes, addresses: Sequence[str]) -> None:
         self._credentials = authenticator.credentials
         self._authenticator = authenticator
         self._changes = changes
@@ -87,13 +85,7 @@ class CertificateReloader:
     def _warn_of_expiry(self) -> None:
         leaf = self._credentials.current.leaf
         now_s = time.monotonic()
-        if (
-            utc_now() < compute_renewal_time(leaf, 1 - RENEWAL_OVERDUE_FRACTION)
-            or now_s < self._next_warning_s
-        ):
+        if utc_now() < compute_renewal_time(leaf, 1 - RENEWAL_OVERDUE_FRACTION) or now_s < self._next_warning_s:
             return
         self._next_warning_s = now_s + WARN_INTERVAL_S
-        _log.warning(
-            "certificate renewal is overdue",
-            extra={"valid_until": leaf.not_valid_after_utc.isoformat()},
-        )
+        _log.warning("certificate renewal is overdue", extra={"valid_until": leaf.not_valid_after_utc.isoformat()})

@@ -26,9 +26,7 @@ def check_link(replica: Replica, caller: Identity) -> access_pb2.LinkCheck | Non
 def _get_child_rejection_reason(replica: Replica, caller: Identity) -> str:
     config, state = replica.config, replica.state
     if not is_child_controller(config, state, caller.name, caller.domain):
-        return (
-            f"{caller.principal} in domain {caller.domain} is not a child of {config.controller.id}"
-        )
+        return f"{caller.principal} in domain {caller.domain} is not a child of {config.controller.id}"
     return ""
 
 

@@ -46,14 +46,9 @@ class RevokedCallerMonitor:
         controller in the middle of a CA rotation, for which `rejection.client` is set.
         """
         is_former_host = (
-            rejection.reason == Reason.WITHDRAWN.value
-            and client.kind is Kind.CONTROLLER
-            and rejection.client is None
+            rejection.reason == Reason.WITHDRAWN.value and client.kind is Kind.CONTROLLER and rejection.client is None
         )
-        if is_former_host or rejection.reason in (
-            Reason.REVOKED.value,
-            Reason.DOMAIN_RETIRED.value,
-        ):
+        if is_former_host or rejection.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
             self.callers.record_rejection(
                 client.domain, client.principal, str(rejection), is_ca_withdrawn=is_former_host
             )

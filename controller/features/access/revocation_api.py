@@ -43,11 +43,7 @@ class _RevocationKind(ResourceKind[revocation_pb2.Revocation]):
     def parse_name(self, name: str) -> tuple[str, str]:
         """Parses a revocation name into its domain and subject. Raises `InvalidWrite` if the name is malformed."""
         domain, _, subject = name.removeprefix("domains/").partition("/")
-        if (
-            name != self.name(domain, subject)
-            or not is_valid_id(domain)
-            or not is_revocation_subject(subject)
-        ):
+        if name != self.name(domain, subject) or not is_valid_id(domain) or not is_revocation_subject(subject):
             raise self.build_invalid_name_error(name, "domains/{domain}/revocations/{id}")
         return domain, subject
 
@@ -67,18 +63,11 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         domain = check_id(request.domain or self._own_domain, "domain")
         check_text(request.reason, "reason", MAX_REASON_BYTES)
         if not request.reason.strip():
-            raise InvalidField(
-                "reason", "is required; explain why the certificate is being revoked"
-            )
+            raise InvalidField("reason", "is required; explain why the certificate is being revoked")
         self._require_in_subtree(domain)
         revocation_request = parse_revocation_request(request, domain, self._parent_domain)
-        if (
-            revocation_request.certificates.HasField("fingerprint")
-            and not revocation_request.principal
-        ):
-            owner = find_certificate_owner(
-                self._state, domain, revocation_request.certificates.fingerprint
-            )
+        if revocation_request.certificates.HasField("fingerprint") and not revocation_request.principal:
+            owner = find_certificate_owner(self._state, domain, revocation_request.certificates.fingerprint)
             revocation_request = revocation_request._replace(principal=owner)
         subject = revocation_request.subject
 
@@ -97,14 +86,9 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
 
         return await self.write(request, caller, domain, subject, decide)
 
-    def read(
-        self, state_view: StateView, domain: str, subject: str
-    ) -> revocation_pb2.Revocation | None:
+    def read(self, state_view: StateView, domain: str, subject: str) -> revocation_pb2.Revocation | None:
         """Returns a revocation with its concurrent values merged, or None if it does not exist."""
-        revocation, entry = (
-            super().read(state_view, domain, subject),
-            read_revocation(state_view, domain, subject),
-        )
+        revocation, entry = (super().read(state_view, domain, subject), read_revocation(state_view, domain, subject))
         if revocation is None or entry is None:
             return None
         if entry.issued_before_s is not None:

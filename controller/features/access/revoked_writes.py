@@ -52,6 +52,4 @@ class RevokedWritesMonitor(Reconciler[str]):
         return None
 
     def _has_recent_restore(self) -> bool:
-        return has_recent_restore(
-            self.state, self.replica.config.controller.domain, wall_clock_ms()
-        )
+        return has_recent_restore(self.state, self.replica.config.controller.domain, wall_clock_ms())

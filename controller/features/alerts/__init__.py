@@ -22,9 +22,7 @@ def install(host: Host) -> None:
         # Imported lazily, so that controllers without webhooks do not load the HTTP client.
         from controller.features.alerts.webhooks import Webhook
 
-        exports += (
-            Webhook(replica, host.get(AttentionFeed), section) for section in config.webhooks
-        )
+        exports += (Webhook(replica, host.get(AttentionFeed), section) for section in config.webhooks)
     for export in exports:
         supervised_export = SupervisedExport(export, replica.telemetry.instrument(RECONCILE_ERRORS))
         host.run_on_leader(supervised_export, needs_signing_key=False)

@@ -53,9 +53,7 @@ class Announcements:
 
     def to_record(self) -> receivers_pb2.WebhookRecord:
         """Returns the state to persist across restarts."""
-        return receivers_pb2.WebhookRecord(
-            open=self.open_items.values(), waiting=self.pending_messages
-        )
+        return receivers_pb2.WebhookRecord(open=self.open_items.values(), waiting=self.pending_messages)
 
     def due_notifications(
         self,
@@ -78,32 +76,15 @@ class Announcements:
         """
         differences = list(self._find_changes(items))
         if complete:
-            ended_ids = (
-                id_
-                for id_, item in self.open_items.items()
-                if not _is_active(item, queue, may_exist)
-            )
+            ended_ids = (id_ for id_, item in self.open_items.items() if not _is_active(item, queue, may_exist))
             differences += ((WebhookEventType.ENDED, id_) for id_ in ended_ids)
-        self._first_seen_s = {
-            change: self._first_seen_s.get(change, now_s) for change in differences
-        }
-        return [
-            change
-            for change, first_seen_s in self._first_seen_s.items()
-            if now_s - first_seen_s >= self._delay_s
-        ]
+        self._first_seen_s = {change: self._first_seen_s.get(change, now_s) for change in differences}
+        return [change for change, first_seen_s in self._first_seen_s.items() if now_s - first_seen_s >= self._delay_s]
 
     def _find_changes(self, items: Iterable[QueueItem]) -> Iterator[tuple[WebhookEventType, str]]:
-        groups = {
-            (group.kind, group.domain): group
-            for group in self.open_items.values()
-            if group.examples
-        }
+        groups = {(group.kind, group.domain): group for group in self.open_items.values() if group.examples}
         for item in items:
-            announced_item, group = (
-                self.open_items.get(item.id),
-                groups.get((item.kind.number, item.domain)),
-            )
+            announced_item, group = (self.open_items.get(item.id), groups.get((item.kind.number, item.domain)))
             if announced_item is not None:
                 if item.severity > announced_item.severity:
                     yield WebhookEventType.ESCALATED, item.id
@@ -111,9 +92,7 @@ class Announcements:
                 yield WebhookEventType.STARTED, item.id
 
     def enqueue(
-        self,
-        messages: Sequence[tuple[WebhookEventType, attention_pb2.AttentionItem, str]],
-        now_ms: int,
+        self, messages: Sequence[tuple[WebhookEventType, attention_pb2.AttentionItem, str]], now_ms: int
     ) -> None:
         """Queues (event type, item, message ID) tuples for delivery.
 
@@ -130,26 +109,20 @@ class Announcements:
             else:
                 self.open_items[item.id] = item
             self.pending_messages.append(
-                receivers_pb2.WebhookMessage(
-                    id=message_id, type=event_type, time=timestamp(now_ms), item=item
-                )
+                receivers_pb2.WebhookMessage(id=message_id, type=event_type, time=timestamp(now_ms), item=item)
             )
             size += 2 * item.ByteSize()
 
     def _drop_undelivered(self, item_id: str) -> bool:
         """Drops an ended item's messages if delivery was never attempted. Returns whether they were dropped."""
-        unsent_messages = [
-            message for message in self.pending_messages if message.item.id == item_id
-        ]
+        unsent_messages = [message for message in self.pending_messages if message.item.id == item_id]
         if (
             not unsent_messages
             or unsent_messages[0].type != WebhookEventType.STARTED
             or unsent_messages[0].id in self._attempted_ids
         ):
             return False
-        self.pending_messages = [
-            message for message in self.pending_messages if message.item.id != item_id
-        ]
+        self.pending_messages = [message for message in self.pending_messages if message.item.id != item_id]
         return True
 
     def next_message(self) -> receivers_pb2.WebhookMessage | None:
@@ -174,9 +147,7 @@ def _get_size_limit(item: attention_pb2.AttentionItem) -> float:
     return MAX_RECORD_BYTES * (1 - RESERVED_FRACTION * (Severity.CRITICAL - item.severity))
 
 
-def _is_active(
-    item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exist: Callable[[Cause], bool]
-) -> bool:
+def _is_active(item: attention_pb2.AttentionItem, queue: AttentionQueue, may_exist: Callable[[Cause], bool]) -> bool:
     """Returns whether an item's cause still exists. A group is active while any member has the problem."""
     kind = KINDS.get(item.kind)
     if kind is None:

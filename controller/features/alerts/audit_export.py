@@ -103,9 +103,7 @@ class AuditExport:
                 self._tls = ssl.create_default_context(cafile=settings.ca or None)
                 self._load_client_certificate()
             except OSError as error:
-                raise ConfigError(
-                    f"failed to load the TLS files for audit_receiver: {error}"
-                ) from error
+                raise ConfigError(f"failed to load the TLS files for audit_receiver: {error}") from error
 
     def delivery_delay_s(self) -> float:
         """Returns how long the current batch has been awaiting delivery, in seconds, or 0 if there is no batch."""
@@ -125,9 +123,7 @@ class AuditExport:
         while True:
             await self._follow(request, record)
 
-    async def _follow(
-        self, request: audit_pb2.WatchAuditEntriesRequest, record: DurableRecord
-    ) -> None:
+    async def _follow(self, request: audit_pb2.WatchAuditEntriesRequest, record: DurableRecord) -> None:
         """Delivers the entries of one watch, and saves the resume token in `request` and `record`."""
         caller = Caller(f"controller:{self._replica.config.controller.id}", "")
         watch = self._audit.watch_audit_entries(request, caller)

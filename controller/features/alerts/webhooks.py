@@ -87,9 +87,7 @@ def read_secrets(path: Path) -> list[bytes]:
     return secrets
 
 
-def build_signed_headers(
-    secrets: list[bytes], message_id: str, now_s: int, body: bytes
-) -> dict[str, str]:
+def build_signed_headers(secrets: list[bytes], message_id: str, now_s: int, body: bytes) -> dict[str, str]:
     """Builds the HTTP headers that identify and sign a webhook message.
 
     Args:
@@ -99,9 +97,7 @@ def build_signed_headers(
         body: The request body to sign.
     """
     signed_content = b"%s.%d.%s" % (message_id.encode(), now_s, body)
-    signatures = (
-        base64.b64encode(hmac.digest(secret, signed_content, hashlib.sha256)) for secret in secrets
-    )
+    signatures = (base64.b64encode(hmac.digest(secret, signed_content, hashlib.sha256)) for secret in secrets)
     return {
         "webhook-id": message_id,
         "webhook-timestamp": str(now_s),
@@ -118,18 +114,14 @@ class Webhook:
         self._replica = replica
         self._feed = feed
         self._settings = settings
-        self._reader = ItemReader(
-            feed.queue, feed.weights, replica.state, lambda: get_current_freshness(replica)
-        )
+        self._reader = ItemReader(feed.queue, feed.weights, replica.state, lambda: get_current_freshness(replica))
         self._kinds = frozenset(settings.kinds or KIND_NAMES.values())
         self._announcements = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
         try:
             read_secrets(settings.secret_file)
             self._tls_context = ssl.create_default_context(cafile=settings.ca or None)
         except (OSError, ValueError) as error:
-            raise ConfigError(
-                f"failed to load the secret or CA file for {self.name}: {error}"
-            ) from error
+            raise ConfigError(f"failed to load the secret or CA file for {self.name}: {error}") from error
 
     def delivery_delay_s(self) -> float:
         """Returns the age of the oldest undelivered message in seconds, or 0 if no messages are pending."""
@@ -143,9 +135,7 @@ class Webhook:
         announcements = self._announcements = Announcements(webhook_record, self._settings.delay_s)
         failure_count, next_attempt_s, logged_error = 0, 0.0, ""
         proxy_options = httpx_options(self._settings.url, os.environ)
-        async with httpx.AsyncClient(
-            verify=self._tls_context, timeout=TIMEOUT_S, **proxy_options
-        ) as http:
+        async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S, **proxy_options) as http:
             while True:
                 if self._enqueue_changes():
                     await record.store(announcements.to_record().SerializeToString())
@@ -155,10 +145,7 @@ class Webhook:
                 problem = await self._send_pending(http)
                 await record.store(announcements.to_record().SerializeToString())
                 if problem and problem != logged_error:
-                    _log.warning(
-                        "webhook delivery failed; will retry",
-                        extra={"to": self.name, "error": problem},
-                    )
+                    _log.warning("webhook delivery failed; will retry", extra={"to": self.name, "error": problem})
                 elif logged_error and not problem:
                     _log.warning("webhook receiver reachable again", extra={"to": self.name})
                 logged_error = problem
@@ -181,10 +168,7 @@ class Webhook:
             may_exist=self._feed.may_exist,
         ):
             message = announcements.open_items.get(item_id)
-            if (
-                event_type is not WebhookEventType.ENDED
-                and (item := queue.get(item_id)) is not None
-            ):
+            if event_type is not WebhookEventType.ENDED and (item := queue.get(item_id)) is not None:
                 scored_item = self._reader.score(item, now_ms, self._replica.state)
                 message = next(self._reader.to_messages([scored_item]))
             if message is not None:
@@ -197,11 +181,7 @@ class Webhook:
         min_severity = SEVERITIES[self._settings.min_severity]
         freshness = get_current_freshness(self._replica)
         for item in self._feed.queue.items():
-            if (
-                item.severity >= min_severity
-                and item.kind.name in self._kinds
-                and is_status_known(item, freshness)
-            ):
+            if item.severity >= min_severity and item.kind.name in self._kinds and is_status_known(item, freshness):
                 scored_item = self._reader.score(item, now_ms, self._replica.state)
                 if scored_item.state is MarkState.OPEN:
                     yield item
@@ -237,9 +217,7 @@ class Webhook:
         secrets = read_secrets(self._settings.secret_file)
         headers = build_signed_headers(secrets, message.id, int(time.time()), body)
         # Use streaming to avoid reading the response body, which is unused and may be large.
-        async with http.stream(
-            "POST", self._settings.url, content=body, headers=headers
-        ) as response:
+        async with http.stream("POST", self._settings.url, content=body, headers=headers) as response:
             return response.status_code
 
     def _postpone(self, message: receivers_pb2.WebhookMessage, status: int) -> None:

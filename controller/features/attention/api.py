@@ -12,13 +12,7 @@ from controller.auth.caller import Caller
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause, item_id
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.items import (
-    ItemFilter,
-    ItemReader,
-    item_etag,
-    item_name,
-    mark_key,
-)
+from controller.features.attention.items import ItemFilter, ItemReader, item_etag, item_name, mark_key
 from controller.features.attention.marks import check_mark, new_mark
 from controller.features.attention.point_in_time import UNKNOWN_KINDS, build_historical_reader
 from controller.features.attention.queue import QueueItem
@@ -29,22 +23,9 @@ from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import parse_as_of_time_ms
-from controller.rpc.paging import (
-    Page,
-    PageBudget,
-    build_invalid_token_error,
-    encode_token,
-    parse_page,
-    query_digest,
-)
+from controller.rpc.paging import Page, PageBudget, build_invalid_token_error, encode_token, parse_page, query_digest
 from controller.rpc.services import ServicePart
-from controller.rpc.watches import (
-    BOOKMARK_INTERVAL_S,
-    MAX_WATCH_AGE_S,
-    WatchEvent,
-    resume_position,
-    to_watch_response,
-)
+from controller.rpc.watches import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, WatchEvent, resume_position, to_watch_response
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound
@@ -85,9 +66,7 @@ class AttentionService(ServicePart):
             for scored_item in selected_items
             if last_sort_key is None or scored_item.sort_key > last_sort_key
         ]
-        page_items = takewhile(
-            PageBudget().try_add, reader.to_messages(remaining_items[: page.size])
-        )
+        page_items = takewhile(PageBudget().try_add, reader.to_messages(remaining_items[: page.size]))
         reply = attention_pb2.ListAttentionItemsResponse(
             items=list(page_items),
             total_size=len(selected_items),
@@ -143,24 +122,18 @@ class AttentionService(ServicePart):
             mark = new_mark(item, previous_mark, request.state, request.reason, snooze_ms, now_ms)
             context.write(*mark_key(item), mark)
 
-        def fill_reply(
-            state_view: StateView, reply: attention_pb2.MarkAttentionItemResponse
-        ) -> None:
+        def fill_reply(state_view: StateView, reply: attention_pb2.MarkAttentionItemResponse) -> None:
             reply.item.CopyFrom(self._to_message(item, state_view))
 
         resource = f"domains/{item.domain}/{request.name}"
-        return await write(
-            self._replica, request, caller, item.domain, resource, decide, fill_reply
-        )
+        return await write(self._replica, request, caller, item.domain, resource, decide, fill_reply)
 
     async def _get_visible_item(self, name: str, caller: Caller) -> QueueItem:
         """Looks up an item that the caller may read. Raises `InvalidWrite` for a malformed name, or `NotFound`."""
         id_ = parse_resource_id(name, "attention")
         await self._feed.process_pending()
         item = self._feed.queue.get(id_)
-        if item is None or not self._replica.authorizer.build_visibility_predicate(caller)(
-            item.domain
-        ):
+        if item is None or not self._replica.authorizer.build_visibility_predicate(caller)(item.domain):
             raise NotFound(
                 f"{name} not found; it may be resolved, unknown to this controller, or in a domain "
                 "that you do not have permission to read",
@@ -168,17 +141,13 @@ class AttentionService(ServicePart):
             )
         return item
 
-    def _to_message(
-        self, item: QueueItem, state_view: StateView | None = None
-    ) -> attention_pb2.AttentionItem:
+    def _to_message(self, item: QueueItem, state_view: StateView | None = None) -> attention_pb2.AttentionItem:
         scored_item = self._reader.score(item, wall_clock_ms(), state_view or self._replica.state)
         return next(self._reader.to_messages([scored_item], state_view))
 
 
 def _create_live_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
-    return ItemReader(
-        feed.queue, feed.weights, replica.state, lambda: get_current_freshness(replica)
-    )
+    return ItemReader(feed.queue, feed.weights, replica.state, lambda: get_current_freshness(replica))
 
 
 def _parse_forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> QueueItem:
@@ -186,9 +155,7 @@ def _parse_forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> Qu
     forwarded_item = request.seen
     if forwarded_item.kind in KINDS and int(forwarded_item.severity) in set(Severity):
         cause = Cause(
-            KINDS[forwarded_item.kind],
-            check_id(forwarded_item.domain, "seen.domain"),
-            forwarded_item.resource,
+            KINDS[forwarded_item.kind], check_id(forwarded_item.domain, "seen.domain"), forwarded_item.resource
         )
         if request.name == item_name(item_id(cause)):
             return QueueItem(
@@ -203,8 +170,7 @@ def _parse_forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> Qu
                 examples=tuple(forwarded_item.examples),
             )
     raise InvalidField(
-        "seen",
-        "does not match the named attention item; the forwarding controller may be running a different version",
+        "seen", "does not match the named attention item; the forwarding controller may be running a different version"
     )
 
 
@@ -232,11 +198,7 @@ class ItemWatch:
     """
 
     def __init__(
-        self,
-        replica: Replica,
-        feed: AttentionFeed,
-        request: attention_pb2.WatchAttentionItemsRequest,
-        boot_id: bytes,
+        self, replica: Replica, feed: AttentionFeed, request: attention_pb2.WatchAttentionItemsRequest, boot_id: bytes
     ) -> None:
         self._feed = feed
         self._reader = _create_live_reader(replica, feed)
@@ -274,9 +236,7 @@ class ItemWatch:
         deadline_s, next_bookmark_s = clock() + MAX_WATCH_AGE_S, clock() + BOOKMARK_INTERVAL_S
         while clock() < deadline_s:
             if queue.revision == revision:
-                await self._feed.wait_for_change(
-                    max(0.0, min(next_bookmark_s, deadline_s) - clock())
-                )
+                await self._feed.wait_for_change(max(0.0, min(next_bookmark_s, deadline_s) - clock()))
             revision = queue.revision
             for event in self._change_events(token, await self._filter.matching_nodes()):
                 yield event
@@ -287,18 +247,13 @@ class ItemWatch:
             await asyncio.sleep(UPDATE_INTERVAL_S)
         yield WatchEvent(token)
 
-    def _change_events(
-        self, token: str, nodes: set[str] | None, since_revision: int = -1
-    ) -> Iterator[ItemWatchEvent]:
+    def _change_events(self, token: str, nodes: set[str] | None, since_revision: int = -1) -> Iterator[ItemWatchEvent]:
         """Yields removal events, then the items that changed after revision `since_revision`, highest score first."""
         selected_items = self._reader.select(self._filter, nodes, wall_clock_ms())
         item_revision = self._feed.queue.item_revision
         previously_sent, self._sent_revisions = (
             self._sent_revisions,
-            {
-                entry.item.id: (item_revision(entry.item.id), entry.matching_node_count)
-                for entry in selected_items
-            },
+            {entry.item.id: (item_revision(entry.item.id), entry.matching_node_count) for entry in selected_items},
         )
         for id_ in sorted(previously_sent.keys() - self._sent_revisions.keys()):
             yield WatchEvent(token, item_name(id_))
@@ -306,8 +261,7 @@ class ItemWatch:
             scored_item
             for scored_item in selected_items
             if self._sent_revisions[scored_item.item.id][0] > since_revision
-            and previously_sent.get(scored_item.item.id)
-            != self._sent_revisions[scored_item.item.id]
+            and previously_sent.get(scored_item.item.id) != self._sent_revisions[scored_item.item.id]
         ]
         for message in self._reader.to_messages(changed_items):
             yield WatchEvent(token, message.name, message)

@@ -31,6 +31,4 @@ def find_declarations(declaration_type: type[D]) -> list[D]:
 
 
 #: All attention kinds, by protobuf enum value.
-KINDS: Final[Mapping[int, AttentionKind]] = {
-    kind.number: kind for kind in find_declarations(AttentionKind)
-}
+KINDS: Final[Mapping[int, AttentionKind]] = {kind.number: kind for kind in find_declarations(AttentionKind)}

@@ -104,16 +104,10 @@ class CheckResult(NamedTuple):
     requeue_at_ms: int | None = None
 
 
-def read_mark(
-    state_view: StateView, condition: Condition, id_: str
-) -> Write[attention_pb2.AttentionMark] | None:
+def read_mark(state_view: StateView, condition: Condition, id_: str) -> Write[attention_pb2.AttentionMark] | None:
     """Returns the write that last acknowledged, snoozed or reopened the item `id_`, unless it is untrusted."""
     mark = state_view.winner(Key(condition.domain, f"attention/{id_}", ATTENTION_MARK))
-    if (
-        mark
-        and condition.kind.reports_theft
-        and is_writer_revoked(committed_state(state_view), mark)
-    ):
+    if mark and condition.kind.reports_theft and is_writer_revoked(committed_state(state_view), mark):
         return None
     return mark
 

@@ -22,10 +22,7 @@ from controller.features.attention.checks.trust import check_attestation, check_
 from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
 from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Cadence, Probe, ProbeContext
-from controller.features.attention.probes.vulnerabilities import (
-    VULNERABILITY,
-    build_vulnerability_condition,
-)
+from controller.features.attention.probes.vulnerabilities import VULNERABILITY, build_vulnerability_condition
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import kind_weight
 from controller.features.attention.screening import NodeScreener
@@ -81,9 +78,7 @@ _PROBES = find_declarations(Probe)
 class AttentionFeed:
     """Keeps a replica's attention queue up to date. `peers` returns the status of the links to other controllers."""
 
-    def __init__(
-        self, replica: Replica, peers: Callable[[], Sequence[PeerView]], signals: Signals
-    ) -> None:
+    def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]], signals: Signals) -> None:
         self._replica = replica
         self._state = replica.state
         self._domain = replica.config.controller.domain
@@ -91,26 +86,16 @@ class AttentionFeed:
         self._signals = signals
         self._limits = replica.config.attention.limits()
         self.weights: AttentionWeights = replica.config.attention.weights()
-        self.queue = AttentionQueue(
-            self._describe, replica.config.attention.group_threshold, replica.nodes.columns
-        )
+        self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold, replica.nodes.columns)
         self._evaluator = SourceEvaluator(
-            self._state,
-            replica.histories.get_transitions,
-            self._limits,
-            self._domain,
-            self._count_nodes,
+            self._state, replica.histories.get_transitions, self._limits, self._domain, self._count_nodes
         )
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Sources awaiting evaluation, including the keys of `_named_sources`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._nodes = replica.nodes
-        self._screening = NodeScreener(
-            self._nodes.columns, self.queue, self.is_enabled, self._sources.add_all
-        )
-        self._named_sources: dict[str, Callable[[int], CheckResult | None]] = {
-            _ALL_NODES: self._mark_all_nodes
-        }
+        self._screening = NodeScreener(self._nodes.columns, self.queue, self.is_enabled, self._sources.add_all)
+        self._named_sources: dict[str, Callable[[int], CheckResult | None]] = {_ALL_NODES: self._mark_all_nodes}
         #: The probes of each source. Every slow probe has its own source, so that it can pause independently.
         self._probes: dict[str, list[Probe]] = {}
         for probe in _PROBES:
@@ -136,9 +121,7 @@ class AttentionFeed:
     def is_complete(self) -> bool:
         """Whether the queue reflects all of this replica's state."""
         signals = self._signals.read(VulnerabilitySignal)
-        if any(
-            signal.items is None or signal is not self._vulnerability_signal for signal in signals
-        ):
+        if any(signal.items is None or signal is not self._vulnerability_signal for signal in signals):
             return False
         return self.has_caught_up and self._is_idle and not self._nodes.freshness().pending
 
@@ -182,9 +165,7 @@ class AttentionFeed:
 
     def _longest_wait_s(self) -> float:
         """Returns the seconds until the next scheduled check, capped at the probe interval."""
-        next_ms = min(
-            self._requeue_deadlines.next_deadline() or math.inf, self._screening.next_due_ms
-        )
+        next_ms = min(self._requeue_deadlines.next_deadline() or math.inf, self._screening.next_due_ms)
         remaining_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
         return min(max(0.0, remaining_s), PROBE_INTERVAL_S)
 
@@ -195,9 +176,7 @@ class AttentionFeed:
             if not self._nodes.refresh_slice(SLICE):
                 break
             await asyncio.sleep(0)
-        self._evaluate(
-            islice(self._sources.pop_due(math.inf), MAX_INLINE_SOURCES), MAX_INLINE_SOURCES
-        )
+        self._evaluate(islice(self._sources.pop_due(math.inf), MAX_INLINE_SOURCES), MAX_INLINE_SOURCES)
 
     async def wait_for_change(self, timeout_s: float) -> None:
         """Waits until an item changes, for at most `timeout_s` seconds."""
@@ -269,10 +248,7 @@ class AttentionFeed:
                 elif source.startswith(_VULNERABILITY_PREFIX):
                     items = self._vulnerabilities.get(source, ())
                     self._store_result(
-                        source,
-                        CheckResult(
-                            tuple(build_vulnerability_condition(item, now_ms) for item in items)
-                        ),
+                        source, CheckResult(tuple(build_vulnerability_condition(item, now_ms) for item in items))
                     )
                 else:
                     self._store_result(*self._evaluate_source(source))
@@ -285,12 +261,8 @@ class AttentionFeed:
         """Runs the vectorized node checks on the next batch of changed nodes."""
         while self._dirty_subtrees:
             check, roots = self._dirty_subtrees.popitem()
-            domains = {
-                domain for root in roots for domain in self._state.authority.list_subtree(root)
-            }
-            self._screening.schedule_checks(
-                np.flatnonzero(self._nodes.columns.in_domains(domains)), [check]
-            )
+            domains = {domain for root in roots for domain in self._state.authority.list_subtree(root)}
+            self._screening.schedule_checks(np.flatnonzero(self._nodes.columns.in_domains(domains)), [check])
         self._screening.mark_due(now_ms)
         self._screening.run(self._evaluator.context, ROWS_PER_SLICE)
 
@@ -341,9 +313,7 @@ class AttentionFeed:
             new_items[_VULNERABILITY_PREFIX + item.domain].append(item)
         self._vulnerability_signal, self._vulnerabilities = signal, new_items
         self._sources.add_all(
-            source
-            for source in old_items | new_items
-            if old_items.get(source) != new_items.get(source)
+            source for source in old_items | new_items if old_items.get(source) != new_items.get(source)
         )
 
     def _run_probes(self, source: str, now_ms: int) -> CheckResult | None:
@@ -357,9 +327,7 @@ class AttentionFeed:
                 self._sources.add(source, SLOW_PROBE_INTERVAL_S)
                 return None
             self._unchanged_probes[source] = probes[0]
-        steps, conditions = self._paused_probes.pop(
-            source, (self._iter_probe_steps(probes, now_ms), [])
-        )
+        steps, conditions = self._paused_probes.pop(source, (self._iter_probe_steps(probes, now_ms), []))
         try:
             for condition in steps:
                 if condition is None:
@@ -381,9 +349,7 @@ class AttentionFeed:
         return SLOW_PROBE_INTERVAL_S if cadence is Cadence.SLOW else PROBE_INTERVAL_S
 
     def _iter_probe_steps(self, probes: list[Probe], now_ms: int) -> Iterator[Condition | None]:
-        context = ProbeContext(
-            self._replica, cache(self._peers), self._signals, self._limits, now_ms
-        )
+        context = ProbeContext(self._replica, cache(self._peers), self._signals, self._limits, now_ms)
         for probe in probes:
             if self._replica.is_leader or not probe.leader_only:
                 yield from probe.run(context)

@@ -90,9 +90,7 @@ class ItemFilter:
     def matches_state_and_score(self, scored_item: ScoredItem) -> bool:
         """Returns whether an item matches the state and minimum score filters."""
         min_score = self._min_score
-        return scored_item.state in self._states and (
-            not min_score or scored_item.score.value >= min_score
-        )
+        return scored_item.state in self._states and (not min_score or scored_item.score.value >= min_score)
 
 
 class ItemReader:
@@ -110,9 +108,7 @@ class ItemReader:
         self._state_view = state_view
         self._freshness = freshness
 
-    def select(
-        self, item_filter: ItemFilter, nodes: set[str] | None, now_ms: int
-    ) -> list[ScoredItem]:
+    def select(self, item_filter: ItemFilter, nodes: set[str] | None, now_ms: int) -> list[ScoredItem]:
         """Returns the matching items, highest score first. Grouping keeps the number of items per domain small.
 
         `nodes` is the result of `ItemFilter.matching_nodes`.
@@ -123,9 +119,7 @@ class ItemReader:
             if is_status_known(item, freshness) and item_filter.matches_kind_and_domain(item):
                 scored_item = self.score(item, now_ms, self._state_view)
                 if nodes is not None:
-                    scored_item = scored_item._replace(
-                        matching_node_count=self._queue.count_covered_nodes(item, nodes)
-                    )
+                    scored_item = scored_item._replace(matching_node_count=self._queue.count_covered_nodes(item, nodes))
                 if item_filter.matches_state_and_score(scored_item) and (
                     nodes is None or scored_item.matching_node_count
                 ):
@@ -140,17 +134,9 @@ class ItemReader:
         if self._weights.domains:
             path = committed(state_view).authority.get_path(item.domain) or (item.domain,)
         score = compute_score(
-            self._weights,
-            item.kind,
-            item.severity,
-            (now_ms - item.since_ms) / 1000,
-            item.nodes,
-            item.extent,
-            path,
+            self._weights, item.kind, item.severity, (now_ms - item.since_ms) / 1000, item.nodes, item.extent, path
         )
-        return ScoredItem(
-            item, score, get_mark_state(mark.body() if mark else None, item, now_ms), mark
-        )
+        return ScoredItem(item, score, get_mark_state(mark.body() if mark else None, item, now_ms), mark)
 
     def to_messages(
         self, scored_items: Iterable[ScoredItem], state_view: StateView | None = None
@@ -164,9 +150,7 @@ class ItemReader:
         """Maps each requested domain whose items may be missing to the time at which it became unreachable."""
         return self._freshness().unreachable_domains(item_filter.domains())
 
-    def summarize_kinds(
-        self, scored_items: Iterable[ScoredItem]
-    ) -> Iterator[attention_pb2.AttentionKindSummary]:
+    def summarize_kinds(self, scored_items: Iterable[ScoredItem]) -> Iterator[attention_pb2.AttentionKindSummary]:
         """Summarizes the result of `select` by kind. A kind ranks as its top item does, however many items it has."""
         freshness = self._freshness()
         items_by_kind = defaultdict(list)
@@ -193,17 +177,14 @@ def format_summary_title(items: Sequence[QueueItem]) -> str:
         return top_item.title
     # Several domains can report the same node or controller. Other subjects are unique only within their domain.
     counts = {
-        item.subject
-        if item.subject.startswith(("nodes/", "controllers/"))
-        else item.id: item.condition_count
+        item.subject if item.subject.startswith(("nodes/", "controllers/")) else item.id: item.condition_count
         for item in items
     }
     if len(counts) == 1 or not top_item.kind.group_title:
         return f"{top_item.title} (and {len(items) - 1:,} similar)"
     domain_count = len({item.domain for item in items})
     return top_item.kind.group_title.format(
-        count=f"{sum(counts.values()):,}",
-        domain=top_item.domain if domain_count == 1 else f"{domain_count:,} domains",
+        count=f"{sum(counts.values()):,}", domain=top_item.domain if domain_count == 1 else f"{domain_count:,} domains"
     )
 
 
@@ -248,9 +229,7 @@ def _item_to_message(
     if scored_item.mark is not None and applies_to(scored_item.mark.body(), item):
         message.mark.CopyFrom(scored_item.mark.body())
         message.mark_principal = scored_item.mark.principal
-        message.mark_time.CopyFrom(
-            get_effective_time(committed(state_view), mark_key(item), scored_item.mark)
-        )
+        message.mark_time.CopyFrom(get_effective_time(committed(state_view), mark_key(item), scored_item.mark))
     return message
 
 
@@ -267,6 +246,5 @@ def item_name(id_: str) -> str:
 def item_etag(state_view: StateView, item: QueueItem) -> str:
     """Returns an attention item's etag, which changes whenever the item is acknowledged, snoozed or reopened."""
     return compute_resource_etag(
-        state_view,
-        get_siblings_by_key(state_view, item.domain, item_name(item.id), [ATTENTION_MARK]),
+        state_view, get_siblings_by_key(state_view, item.domain, item_name(item.id), [ATTENTION_MARK])
     )

@@ -36,10 +36,7 @@ class MarkState(enum.IntEnum):
 
 
 #: The states of an active mark. A mark with state OPEN withdraws the previous mark.
-ACTIVE_STATES: Final = (
-    attention_pb2.ATTENTION_STATE_ACKNOWLEDGED,
-    attention_pb2.ATTENTION_STATE_SNOOZED,
-)
+ACTIVE_STATES: Final = (attention_pb2.ATTENTION_STATE_ACKNOWLEDGED, attention_pb2.ATTENTION_STATE_SNOOZED)
 
 
 def applies_to(mark: attention_pb2.AttentionMark, item: QueueItem) -> bool:
@@ -57,16 +54,11 @@ def applies_to(mark: attention_pb2.AttentionMark, item: QueueItem) -> bool:
     return item.since_ms <= mark.occurrence_time.ToMilliseconds()
 
 
-def get_mark_state(
-    mark: attention_pb2.AttentionMark | None, item: QueueItem, now_ms: int
-) -> MarkState:
+def get_mark_state(mark: attention_pb2.AttentionMark | None, item: QueueItem, now_ms: int) -> MarkState:
     """Returns whether an item is open, acknowledged or snoozed at `now_ms`."""
     if mark is None or not applies_to(mark, item):
         return MarkState.OPEN
-    if (
-        mark.state == attention_pb2.ATTENTION_STATE_SNOOZED
-        and now_ms >= mark.snooze_until.ToMilliseconds()
-    ):
+    if mark.state == attention_pb2.ATTENTION_STATE_SNOOZED and now_ms >= mark.snooze_until.ToMilliseconds():
         return MarkState.OPEN
     return MarkState(mark.state)
 
@@ -76,10 +68,7 @@ def check_mark(state: int, reason: str, snooze_ms: int) -> None:
     if state not in set(MarkState):
         raise InvalidWrite("state is required: acknowledged, snoozed or open", field="state")
     if not reason and state != MarkState.OPEN:
-        raise InvalidWrite(
-            "reason is required when acknowledging or snoozing an attention item",
-            field="reason",
-        )
+        raise InvalidWrite("reason is required when acknowledging or snoozing an attention item", field="reason")
     max_snooze_ms = MAX_SNOOZE_S * 1000 if state == MarkState.SNOOZED else 0
     if not min(max_snooze_ms, 1) <= snooze_ms <= max_snooze_ms:
         raise InvalidWrite(
@@ -117,9 +106,7 @@ def new_mark(
             domain=item.domain,
             next_step=item.next_step,
         )
-    if state == MarkState.OPEN and (
-        previous_mark is None or previous_mark.state not in ACTIVE_STATES
-    ):
+    if state == MarkState.OPEN and (previous_mark is None or previous_mark.state not in ACTIVE_STATES):
         raise WrongState(
             f"cannot reopen attention/{item.id}: it is neither acknowledged nor snoozed",
             subject=f"attention/{item.id}",

@@ -28,10 +28,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from souverix.v1 import lifecycle_pb2, node_pb2
 
-DECOMMISSIONING: Final = (
-    LifecycleStage.DECOMMISSIONING_GRACEFUL,
-    LifecycleStage.DECOMMISSIONING_EMERGENCY,
-)
+DECOMMISSIONING: Final = (LifecycleStage.DECOMMISSIONING_GRACEFUL, LifecycleStage.DECOMMISSIONING_EMERGENCY)
 
 #: Stages in which drift and lost connectivity are unexpected, because the node is not being serviced or removed.
 IN_SERVICE: Final = frozenset(LifecycleStage) - {
@@ -68,9 +65,7 @@ class CheckedNode:
         self.located_node = located_node
         self.domain, self.subject = located_node.placement.domain, located_node.subject
         self.id = located_node.subject.partition("/")[2]
-        self.lifecycle, self.stage_since_ms = self.value_with_time(
-            LIFECYCLE, "last_transition_time"
-        )
+        self.lifecycle, self.stage_since_ms = self.value_with_time(LIFECYCLE, "last_transition_time")
         self.stage = get_lifecycle_stage(self.lifecycle)
         #: The earliest time at which a check's result may change without a write.
         self.requeue_at_ms: int | None = None
@@ -147,9 +142,7 @@ class CheckedNode:
             extent: The factor by which a threshold is exceeded; at least 1.
         """
         next_step = f"souverixctl {step or f'describe node {self.id}'}"
-        return Condition(
-            kind, self.domain, self.subject, severity, since_ms, message, next_step, extent, 1
-        )
+        return Condition(kind, self.domain, self.subject, severity, since_ms, message, next_step, extent, 1)
 
 
 Mask = npt.NDArray[np.bool_]
@@ -204,14 +197,10 @@ class NodeBatch:
     def _stages(self) -> tuple[list[LifecycleStage], npt.NDArray[np.intp]]:
         """The distinct stages in this batch, and each node's index into that list."""
         states = self._columns.values["lifecycle_state"].values
-        pairs = self.column("recorded_phase").astype(np.int64) * len(states) + self.column(
-            "lifecycle_state"
-        )
+        pairs = self.column("recorded_phase").astype(np.int64) * len(states) + self.column("lifecycle_state")
         distinct_pairs, stage_indexes = np.unique(pairs, return_inverse=True)
         parts = (divmod(pair, len(states)) for pair in distinct_pairs.tolist())
-        lifecycles = (
-            lifecycle_pb2.LifecycleState(phase=phase, state=states[code]) for phase, code in parts
-        )
+        lifecycles = (lifecycle_pb2.LifecycleState(phase=phase, state=states[code]) for phase, code in parts)
         return list(map(get_lifecycle_stage, lifecycles)), stage_indexes
 
     def has_lasted(self, nodes: Mask, since_ms: Times, duration_s: float) -> Mask:

@@ -49,9 +49,7 @@ class PackedConditions:
         is_new = self._domain_codes[rows] != codes
         if self._keeps_first_time:
             since_ms = np.where(is_new, since_ms, np.minimum(since_ms, self._since_ms[rows]))
-        is_changed = (
-            is_new | (self._severities[rows] != severities) | (self._since_ms[rows] != since_ms)
-        )
+        is_changed = is_new | (self._severities[rows] != severities) | (self._since_ms[rows] != since_ms)
         former_domains = self.drop(rows[is_new])
         self._domain_codes[rows] = codes
         self._severities[rows], self._since_ms[rows] = severities, since_ms

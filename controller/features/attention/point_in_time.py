@@ -27,9 +27,7 @@ UNKNOWN_KINDS = sorted(kind.number for kind in KINDS.values() if not kind.from_l
 SOURCES_PER_SLICE = 16
 
 
-async def build_historical_reader(
-    replica: Replica, domains: Sequence[str], time_ms: int
-) -> ItemReader:
+async def build_historical_reader(replica: Replica, domains: Sequence[str], time_ms: int) -> ItemReader:
     """Builds a reader for the attention items that `domains` had at `time_ms`.
 
     Node counts cover only `domains`. Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
@@ -57,24 +55,13 @@ async def build_historical_reader(
                 node_counts[node.placement.domain] += 1
             yield subject
 
-    evaluator = SourceEvaluator(
-        state_view, history, settings.limits(), replica.config.controller.domain, count_nodes
-    )
+    evaluator = SourceEvaluator(state_view, history, settings.limits(), replica.config.controller.domain, count_nodes)
     evaluator.start_slice(time_ms)
     queue = AttentionQueue(describe, settings.group_threshold)
-    all_sources = chain(
-        iter_node_sources(), evaluator.iter_resource_sources(), evaluator.iter_domain_sources()
-    )
+    all_sources = chain(iter_node_sources(), evaluator.iter_resource_sources(), evaluator.iter_domain_sources())
     for count, source in enumerate(all_sources, 1):
         name, result = evaluator.evaluate(source)
-        queue.put(
-            name,
-            [
-                condition
-                for condition in result.conditions
-                if kind_weight(weights, condition.kind) > 0
-            ],
-        )
+        queue.put(name, [condition for condition in result.conditions if kind_weight(weights, condition.kind) > 0])
         if count % SOURCES_PER_SLICE == 0:
             await asyncio.sleep(0)
     queue.refresh()

@@ -99,9 +99,7 @@ class _Bucket:
             self._severity_counts[previous_member.severity] -= 1
         self.members[subject] = member
         self._severity_counts[member.severity] += 1
-        if self._heap is not None and (
-            previous_member is None or previous_member.since_ms != member.since_ms
-        ):
+        if self._heap is not None and (previous_member is None or previous_member.since_ms != member.since_ms):
             heapq.heappush(self._heap, (member.since_ms, subject))
 
     def drop(self, subject: str) -> None:
@@ -148,9 +146,7 @@ class AttentionQueue:
     `columns` is the node table that `put_rows` and `clear_rows` refer to.
     """
 
-    def __init__(
-        self, describe: DescribeSource, group_threshold: int, columns: NodeColumns | None = None
-    ) -> None:
+    def __init__(self, describe: DescribeSource, group_threshold: int, columns: NodeColumns | None = None) -> None:
         self._columns = NodeColumns() if columns is None else columns
         self._describe = describe
         self._group_threshold = group_threshold
@@ -191,13 +187,9 @@ class AttentionQueue:
             since_ms = _resolve_start_ms(condition.cause, condition.since_ms, bucket)
             if since_ms != condition.since_ms:
                 condition = replace(condition, since_ms=since_ms)
-            recompute_source = (
-                source if condition.subject in (source, source.partition(":")[2]) else ""
-            )
+            recompute_source = source if condition.subject in (source, source.partition(":")[2]) else ""
             stored_condition = None if recompute_source and bucket.is_grouped else condition
-            member = _Member(
-                condition.severity, since_ms, stored_condition, recompute_source, condition.relay
-            )
+            member = _Member(condition.severity, since_ms, stored_condition, recompute_source, condition.relay)
             self._add(condition.cause, member)
         self._set_causes(source, causes)
 
@@ -205,9 +197,7 @@ class AttentionQueue:
         """Returns the sources that have conditions, except for packed ones."""
         return list(self._causes_by_source)
 
-    def put_rows(
-        self, prefix: str, kind: AttentionKind, rows: Rows, severities: Column, since_ms: Times
-    ) -> None:
+    def put_rows(self, prefix: str, kind: AttentionKind, rows: Rows, severities: Column, since_ms: Times) -> None:
         """Replaces the conditions of a node check with one condition per node, which is described only if needed.
 
         Args:
@@ -225,9 +215,7 @@ class AttentionQueue:
             relay_ids = [relay.partition("/")[2] for _, relay in self._causes_by_relay]
             is_object |= np.isin(self._columns.ids.column(rows), np.array(relay_ids, "S"))
         if kind not in self._packed:
-            self._packed[kind] = PackedConditions(
-                self._columns, prefix, keeps_first_time=not kind.has_start_time
-            )
+            self._packed[kind] = PackedConditions(self._columns, prefix, keeps_first_time=not kind.has_start_time)
         for packed_kind, packed in self._list_packed(prefix):
             if packed_kind is kind:
                 domains = packed.put(rows[~is_object], severities[~is_object], since_ms[~is_object])
@@ -235,9 +223,7 @@ class AttentionQueue:
                 domains = packed.drop(rows[~is_object])
             self._mark_dirty(packed_kind, domains)
         for index in np.flatnonzero(is_object).tolist():
-            self._put_row(
-                prefix, kind, rows.item(index), severities.item(index), since_ms.item(index)
-            )
+            self._put_row(prefix, kind, rows.item(index), severities.item(index), since_ms.item(index))
 
     def clear_rows(self, prefix: str, rows: Rows) -> None:
         """Removes the conditions of the node check with this source prefix from `rows`, which must be sorted."""
@@ -246,9 +232,7 @@ class AttentionQueue:
         for row in self._select_unpacked(prefix, rows):
             self.put(prefix + self._get_subject(row), ())
 
-    def _put_row(
-        self, prefix: str, kind: AttentionKind, row: int, severity: int, since_ms: int
-    ) -> None:
+    def _put_row(self, prefix: str, kind: AttentionKind, row: int, severity: int, since_ms: int) -> None:
         """Like `put_rows`, for one condition that must be an object."""
         cause = Cause(kind, self._columns.get_value("domain", row), self._get_subject(row))
         relay = self._columns.get_value("relay", row) if kind in _OFFLINE_KINDS else ""
@@ -298,9 +282,7 @@ class AttentionQueue:
             self._touch_relay(*key)
         elif (causes := self._causes_behind(cause)) and not self._touch_relay(*cause[1:]):
             for relayed_cause in causes:
-                self._bucket_for_update(relayed_cause).put(
-                    relayed_cause.subject, self._relayed_members[relayed_cause]
-                )
+                self._bucket_for_update(relayed_cause).put(relayed_cause.subject, self._relayed_members[relayed_cause])
 
     def _touch_relay(self, domain: str, relay: str) -> bool:
         """Marks a relay's item for refresh if the relay is offline. Returns whether it is offline."""
@@ -434,9 +416,7 @@ class AttentionQueue:
         bucket = self._buckets.get((item.kind, item.domain)) if item.is_group else None
         subjects = {item.subject} if bucket is None else bucket.members.keys()
         relays = (
-            [item.subject]
-            if bucket is None
-            else {relay for _, relay in self._causes_by_relay if relay in subjects}
+            [item.subject] if bucket is None else {relay for _, relay in self._causes_by_relay if relay in subjects}
         )
         relayed_causes = (
             relayed_cause
@@ -459,11 +439,7 @@ class AttentionQueue:
 
     def ended_after(self, revision: int) -> dict[str, str]:
         """Returns a map from item ID to domain for the items that ended after `revision`."""
-        return {
-            id_: domain
-            for id_, (ended_at, domain) in self._ended_items.items()
-            if ended_at > revision
-        }
+        return {id_: domain for id_, (ended_at, domain) in self._ended_items.items() if ended_at > revision}
 
     def _remove_item(self, id_: str) -> None:
         domain = self._items.pop(id_).domain
@@ -507,40 +483,26 @@ class AttentionQueue:
                 if domain == bucket_key[1] and relay in bucket.members
                 for severity in self._severities_behind(Cause(*bucket_key, relay))
             ]
-            yield _build_group_item(
-                bucket_key, bucket, self._packed.get(bucket_key[0]), relayed_severities
-            )
+            yield _build_group_item(bucket_key, bucket, self._packed.get(bucket_key[0]), relayed_severities)
             return
         for member in bucket.members.values():
             if member.condition is not None:
-                yield _build_single_item(
-                    member.condition, self._severities_behind(member.condition.cause)
-                )
+                yield _build_single_item(member.condition, self._severities_behind(member.condition.cause))
 
     def _severities_behind(self, cause: Cause) -> list[int]:
         """Returns the severities of the offline nodes behind the relay identified by `cause`."""
-        return [
-            self._relayed_members[relayed_cause].severity
-            for relayed_cause in self._causes_behind(cause)
-        ]
+        return [self._relayed_members[relayed_cause].severity for relayed_cause in self._causes_behind(cause)]
 
     def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:
         """Computes up to `limit` missing descriptions in a bucket. Returns how many were missing beforehand."""
         members = self._buckets[bucket_key].members
-        undescribed_members = [
-            (name, member) for name, member in members.items() if member.condition is None
-        ]
+        undescribed_members = [(name, member) for name, member in members.items() if member.condition is None]
         for index, (subject, member) in enumerate(undescribed_members):
             if index >= limit:
                 break
             cause = Cause(*bucket_key, subject)
             condition = next(
-                (
-                    candidate
-                    for candidate in self._describe(member.source)
-                    if candidate.cause == cause
-                ),
-                None,
+                (candidate for candidate in self._describe(member.source) if candidate.cause == cause), None
             )
             if condition is None:  # The condition has ended in the meantime.
                 self._drop(cause)

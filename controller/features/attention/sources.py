@@ -12,13 +12,7 @@ from typing import Final
 from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.node_check import CheckedNode, HistoryReader, NodeCheck
-from controller.features.attention.state_check import (
-    CheckContext,
-    DomainCheck,
-    NodeCounter,
-    SubjectCheck,
-    Tracker,
-)
+from controller.features.attention.state_check import CheckContext, DomainCheck, NodeCounter, SubjectCheck, Tracker
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.node_flags import list_flagged
 from controller.fleet.revisions.sites import has_manual_link
@@ -32,9 +26,7 @@ from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
 NODE_CHECKS: Final = find_declarations(NodeCheck)
-_SUBJECT_CHECKS: Final = {
-    check.evaluate.__name__: check for check in find_declarations(SubjectCheck)
-}
+_SUBJECT_CHECKS: Final = {check.evaluate.__name__: check for check in find_declarations(SubjectCheck)}
 _DOMAIN_CHECKS: Final = {check.evaluate.__name__: check for check in find_declarations(DomainCheck)}
 _TRACKERS: Final = [cls for cls in find_declarations(type) if Tracker in cls.__bases__]
 
@@ -69,9 +61,7 @@ class SourceEvaluator:
         self._context = context = self._context._replace(now_ms=now_ms)
         # Use a scan so that checking nodes does not pollute the state cache.
         state_view = (
-            StateScan(context.state_view)
-            if isinstance(context.state_view, FederationState)
-            else context.state_view
+            StateScan(context.state_view) if isinstance(context.state_view, FederationState) else context.state_view
         )
         self._node_context = context._replace(state_view=state_view)
         self._analyzer = DriftAnalyzer(state_view, now_ms)
@@ -147,9 +137,7 @@ class SourceEvaluator:
         located_node = find_node(self._node_context.state_view, subject)
         if located_node is None:
             return CheckResult()
-        node = CheckedNode(
-            self._node_context, self._history, self._analyzer, self._supply_policy, located_node
-        )
+        node = CheckedNode(self._node_context, self._history, self._analyzer, self._supply_policy, located_node)
         checks = [check for check in checks if node.stage in check.stages]
         conditions = tuple(condition for check in checks for condition in check.evaluate(node))
         return CheckResult(conditions, node.requeue_at_ms)

@@ -20,11 +20,7 @@ from controller.fleet.attestation.policy import (
     get_effective_policy_spec,
     resolve_attestation_policy,
 )
-from controller.fleet.attestation.record import (
-    evaluate_integrity,
-    get_installed_baseline,
-    get_recorded_integrity,
-)
+from controller.fleet.attestation.record import evaluate_integrity, get_installed_baseline, get_recorded_integrity
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
 from controller.fleet.enrollment.hardware import get_current_tpm_evidence
 from controller.fleet.resource import SingletonKind
@@ -42,12 +38,7 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
-from federation.events.aspects import (
-    ATTESTATION,
-    ATTESTATION_BASELINE,
-    ATTESTATION_POLICY,
-    ATTESTATION_TRIGGER,
-)
+from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, ATTESTATION_POLICY, ATTESTATION_TRIGGER
 from federation.events.identifiers import Key
 from souverix.v1 import attestation_pb2
 
@@ -65,9 +56,7 @@ MAX_AGE_MS: Final = 90 * 86_400_000
 class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
     """Implements the attestation RPCs."""
 
-    kind = SingletonKind(
-        attestation_pb2.AttestationPolicy, "attestation-policy", ATTESTATION_POLICY
-    )
+    kind = SingletonKind(attestation_pb2.AttestationPolicy, "attestation-policy", ATTESTATION_POLICY)
 
     def check(self, spec: Any) -> None:
         """Validates an attestation policy spec. Raises `InvalidWrite`."""
@@ -77,9 +66,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         for index, rule in enumerate(spec.rules):
             _check_rule(rule, f"spec.rules[{index}]")
         if len(spec.pinned_registers) > MAX_REGISTERS:
-            raise InvalidField(
-                "spec.pinned_registers", f"must have at most {MAX_REGISTERS} registers"
-            )
+            raise InvalidField("spec.pinned_registers", f"must have at most {MAX_REGISTERS} registers")
         for index, register in enumerate(spec.pinned_registers):
             check_register(register, f"spec.pinned_registers[{index}]")
         _check_durations(spec)
@@ -119,24 +106,16 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         check_digest(request.measurements_digest, "measurements_digest")
         check_text(request.reason, "reason")
         if not request.reason.strip():
-            raise InvalidField(
-                "reason", "is required; explain why the new measurements are expected"
-            )
+            raise InvalidField("reason", "is required; explain why the new measurements are expected")
         domain = resolve_write_domain(self._state, subject, caller)
 
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
             require_node_in_domain(proposal, subject, domain)
-            attestation = _require_attestation(
-                proposal, domain, subject, request.measurements_digest
-            )
+            attestation = _require_attestation(proposal, domain, subject, request.measurements_digest)
             policy = resolve_attestation_policy(proposal, domain)
-            registers = {
-                measurement.register: measurement.value for measurement in attestation.registers
-            }
-            failed_registers = [
-                finding.register for finding in attestation.findings if policy.boot_rules
-            ]
+            registers = {measurement.register: measurement.value for measurement in attestation.registers}
+            failed_registers = [finding.register for finding in attestation.findings if policy.boot_rules]
             boot_violations = [name for name in failed_registers if name in (*BOOT_RULES, BOOT_LOG)]
             if violations := boot_violations + find_forbidden_registers(registers, policy):
                 raise WrongState(
@@ -155,9 +134,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             context.write(domain, subject, ATTESTATION_BASELINE, message)
             _write_trigger(context, domain, subject, "measurements were accepted")
 
-        def fill_reply(
-            state_view: StateView, reply: attestation_pb2.AcceptMeasurementsResponse
-        ) -> None:
+        def fill_reply(state_view: StateView, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
             now_ms = get_current_freshness(self._replica).now_ms
             reply.attestation.CopyFrom(_attestation_message(state_view, subject, domain, now_ms))
 
@@ -189,9 +166,7 @@ def _require_attestation(
     state_view: StateView, domain: str, subject: str, digest: str
 ) -> attestation_pb2.NodeAttestation:
     """Returns a node's latest attestation. Raises `WrongState` if there is none or it does not match `digest`."""
-    attestation: attestation_pb2.NodeAttestation | None = ATTESTATION.read(
-        state_view, domain, subject
-    )
+    attestation: attestation_pb2.NodeAttestation | None = ATTESTATION.read(state_view, domain, subject)
     if attestation is None or not attestation.measurements_digest:
         raise WrongState(
             f"this controller has no measurements for {subject}; request them with 'souverixctl "
@@ -208,9 +183,7 @@ def _require_attestation(
     return attestation
 
 
-def _attestation_message(
-    state_view: StateView, subject: str, domain: str, now_ms: int
-) -> attestation_pb2.Attestation:
+def _attestation_message(state_view: StateView, subject: str, domain: str, now_ms: int) -> attestation_pb2.Attestation:
     reply = attestation_pb2.Attestation(
         name=subject, domain=domain, effective_policy=get_effective_policy_spec(state_view, domain)
     )
@@ -219,10 +192,7 @@ def _attestation_message(
         reply.attestation.CopyFrom(stored_attestation)
         node = subject.partition("/")[2]
         binding = read_active_binding(state_view, domain, node)
-        if (
-            binding
-            and hashlib.sha256(binding.attestation_key).digest() == stored_attestation.public_key
-        ):
+        if binding and hashlib.sha256(binding.attestation_key).digest() == stored_attestation.public_key:
             reply.binding.CopyFrom(binding)
             reply.binding.evidence = get_current_tpm_evidence(state_view, domain, node, binding)
         state = evaluate_integrity(stored_attestation, now_ms)

@@ -15,20 +15,13 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import HashUnknown, LogCorrupt
 from controller.features.audit.following import AuditFollower
 from controller.features.audit.query import AuditQuery
-from controller.features.audit.reading import (
-    AuditReader,
-    build_time_cursor,
-    parse_cursor,
-)
+from controller.features.audit.reading import AuditReader, build_time_cursor, parse_cursor
 from controller.features.audit.verification import LogVerification
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
-from controller.rpc.watches import (
-    BOOKMARK_INTERVAL_S,
-    MAX_WATCH_AGE_S,
-)
+from controller.rpc.watches import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.audit_gaps import AuditGapFinder
@@ -77,9 +70,7 @@ class AuditService(ServicePart):
         response = audit_pb2.ListAuditEntriesResponse()
         scanned_count, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
         budget = PageBudget()
-        query = AuditQuery(
-            self._state, request, self._replica.authorizer.build_visibility_predicate(caller)
-        )
+        query = AuditQuery(self._state, request, self._replica.authorizer.build_visibility_predicate(caller))
         last_cursor = build_time_cursor(int(query.end_ms)) if request.HasField("end_time") else None
         if page.after:
             query.is_name_known |= not page.after.startswith(_NAME_UNKNOWN)
@@ -88,9 +79,7 @@ class AuditService(ServicePart):
             async for cursor, entry in entries:
                 if hlc_to_ms(cursor.stamp) < query.start_ms:
                     break
-                matched_entry = (
-                    entry if entry is not None and query.matches_ignoring_time(entry) else None
-                )
+                matched_entry = entry if entry is not None and query.matches_ignoring_time(entry) else None
                 is_page_full = (
                     len(response.entries) == page.size
                     or scanned_count == MAX_SCANNED_ENTRIES
@@ -117,9 +106,7 @@ class AuditService(ServicePart):
         """Streams audit entries and periodic bookmarks until the stream reaches its maximum age."""
         is_domain_in_scope = domain_filter(self._replica, request)
         replica = self._replica
-        query = AuditQuery(
-            self._state, request, replica.authorizer.build_visibility_predicate(caller)
-        )
+        query = AuditQuery(self._state, request, replica.authorizer.build_visibility_predicate(caller))
         query.require_known_name()
         follower = AuditFollower(replica, request, is_domain_in_scope)
         clock = asyncio.get_running_loop().time
@@ -129,9 +116,7 @@ class AuditService(ServicePart):
                 async with aclosing(follower.catch_up()) as entries:
                     async for entry, token in entries:
                         if query.matches(entry):
-                            yield audit_pb2.WatchAuditEntriesResponse(
-                                changed=entry, resume_token=token
-                            )
+                            yield audit_pb2.WatchAuditEntriesResponse(changed=entry, resume_token=token)
                 if clock() >= next_bookmark_s:
                     next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
                     yield audit_pb2.WatchAuditEntriesResponse(
@@ -167,19 +152,12 @@ class AuditService(ServicePart):
         self, request: audit_pb2.VerifyAuditRequest, is_domain_in_scope: Callable[[str], bool]
     ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
         def is_wanted(stream: StreamId) -> bool:
-            return (request.all_lanes or stream.lane is Lane.AUDIT) and (
-                is_domain_in_scope(stream.domain)
-            )
+            return (request.all_lanes or stream.lane is Lane.AUDIT) and (is_domain_in_scope(stream.domain))
 
         replica, state, config = self._replica, self._state, self._replica.config.controller
-        origins = [
-            Origin(config.id, replica.incarnation),
-            *(stream_id.origin for stream_id in state.streams),
-        ]
+        origins = [Origin(config.id, replica.incarnation), *(stream_id.origin for stream_id in state.streams)]
         gap_finder = AuditGapFinder(state, config.domain, origins)
-        verification = LogVerification(
-            state, replica.signer, replica.verifier, is_wanted, gap_finder
-        )
+        verification = LogVerification(state, replica.signer, replica.verifier, is_wanted, gap_finder)
         yield _progress_response(verification)
         await replica.store.scrub()
         async for _ in self._verify_pages(verification):
@@ -196,17 +174,14 @@ class AuditService(ServicePart):
             )
             yield audit_pb2.VerifyAuditResponse(
                 stream=audit_pb2.StreamVerdict(
-                    stream=log_stream_id,
-                    events=verification.next_offset,
-                    error=verification.log_error,
+                    stream=log_stream_id, events=verification.next_offset, error=verification.log_error
                 )
             )
         yield audit_pb2.VerifyAuditResponse(
             summary=audit_pb2.VerifySummary(
                 streams=len(verdicts),
                 events=sum(result.events for result in verdicts),
-                corrupt_streams=sum(bool(result.error) for result in verdicts)
-                + bool(verification.log_error),
+                corrupt_streams=sum(bool(result.error) for result in verdicts) + bool(verification.log_error),
                 incomplete_streams=sum(result.HasField("gap") for result in verdicts),
                 head_hash=(verification.log_hash or b"").hex(),
             )
@@ -231,9 +206,7 @@ class AuditService(ServicePart):
                 page = await log.read(verification.next_offset, max_bytes)
             except (LogCorrupt, IndexError) as error:
                 if max_bytes == 1:
-                    verification.record_error(
-                        f"failed to read commit {verification.next_offset}: {error}"
-                    )
+                    verification.record_error(f"failed to read commit {verification.next_offset}: {error}")
                     return
                 max_bytes = 1
                 continue
@@ -273,7 +246,5 @@ async def _verify_page(verification: LogVerification, page: list[tuple[int, byte
 
 def _progress_response(verification: LogVerification) -> audit_pb2.VerifyAuditResponse:
     return audit_pb2.VerifyAuditResponse(
-        progress=audit_pb2.VerifyProgress(
-            commits_read=verification.next_offset, commits_total=verification.end_offset
-        )
+        progress=audit_pb2.VerifyProgress(commits_read=verification.next_offset, commits_total=verification.end_offset)
     )

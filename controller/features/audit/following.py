@@ -42,36 +42,27 @@ class AuditFollower:
     """
 
     def __init__(
-        self,
-        replica: Replica,
-        request: audit_pb2.WatchAuditEntriesRequest,
-        covers_domain: Callable[[str], bool],
+        self, replica: Replica, request: audit_pb2.WatchAuditEntriesRequest, covers_domain: Callable[[str], bool]
     ) -> None:
         self._state = replica.state
         self._log = AuditLog(replica)
         self._query = query_digest(request, scope=replica.log_nonce)
         self._covers_domain = covers_domain
         self._changed = asyncio.Event()
-        self._changed_streams = {
-            stream for stream in self._state.streams if stream.lane is Lane.AUDIT
-        }
+        self._changed_streams = {stream for stream in self._state.streams if stream.lane is Lane.AUDIT}
         self._blocked = self._find_blocked(self._changed_streams)
         if request.resume_token:
             start_offset = self._find_resume_offset(request.resume_token)
         else:
             start_offset = 0 if request.from_oldest else self._state.next_offset
-        self._delivered_counts = {
-            stream: self._count_before(stream, start_offset) for stream in self._changed_streams
-        }
+        self._delivered_counts = {stream: self._count_before(stream, start_offset) for stream in self._changed_streams}
         #: The offset that `catch_up` last reached.
         self.next_offset = start_offset
 
     def on_commit(self, commit: AppliedCommit) -> None:
         """Records the audit streams in which a commit stored or applied entries."""
         self._changed_streams.update(item.stream for item in commit.audits)
-        self._changed_streams.update(
-            stream for stream in commit.streams if stream.lane is Lane.AUDIT
-        )
+        self._changed_streams.update(stream for stream in commit.streams if stream.lane is Lane.AUDIT)
         if self._changed_streams:
             self._changed.set()
 
@@ -88,9 +79,7 @@ class AuditFollower:
         self._changed.clear()
         self._blocked = self._find_blocked(streams)
         end_offset = self._state.next_offset
-        locations = heapq.merge(
-            *(self._advance(stream) for stream in streams if self._covers_domain(stream.domain))
-        )
+        locations = heapq.merge(*(self._advance(stream) for stream in streams if self._covers_domain(stream.domain)))
         location = next(locations, None)
         while location is not None:
             _, stream, sequence = location
@@ -145,7 +134,4 @@ class AuditFollower:
         stream_state = self._state.streams[stream]
         sequences = range(self._delivered_counts.get(stream, 0) + 1, stream_state.applied + 1)
         self._delivered_counts[stream] = stream_state.applied
-        return (
-            (stream_state.index.require_offset(sequence), stream, sequence)
-            for sequence in sequences
-        )
+        return ((stream_state.index.require_offset(sequence), stream, sequence) for sequence in sequences)

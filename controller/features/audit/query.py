@@ -80,10 +80,7 @@ class AuditQuery:
 
     def matches(self, entry: audit_pb2.AuditEntry) -> bool:
         """Returns whether an entry matches all filters, including the time range."""
-        return (
-            self.start_ms <= entry.time.ToMilliseconds() < self.end_ms
-            and self.matches_ignoring_time(entry)
-        )
+        return self.start_ms <= entry.time.ToMilliseconds() < self.end_ms and self.matches_ignoring_time(entry)
 
     def require_known_name(self) -> None:
         """Raises `NotFound` if the requested name has matched neither a resource nor an entry."""
@@ -102,19 +99,14 @@ class AuditQuery:
         record = entry.record
         if self._matches_name(record.resource):
             return True
-        if (
-            record.resource.startswith("commands/")
-            and f"nodes/{self._id}" in self._matching_resources
-        ):
+        if record.resource.startswith("commands/") and f"nodes/{self._id}" in self._matching_resources:
             return any(
                 self._id in command.nodes
                 for domain in self._state.domains_of_subject[f"nodes/{self._id}"]
                 if self._state.authority.is_within(domain, entry.domain)
                 and (command := COMMAND.read(self._state, domain, record.resource))
             )
-        matching_changes = [
-            change for change in record.changes if self._matches_name(change.resource)
-        ]
+        matching_changes = [change for change in record.changes if self._matches_name(change.resource)]
         if matching_changes:
             record.ClearField("changes")
             record.changes.extend(matching_changes)

@@ -41,10 +41,7 @@ class AuditCursor(NamedTuple):
     def encode(self) -> str:
         """Encodes the cursor for a page token."""
         origin = self.stream.origin
-        return (
-            f"{self.stamp}/{self.sequence}/{origin.incarnation}/{origin.controller}"
-            f"/{self.stream.domain}"
-        )
+        return f"{self.stamp}/{self.sequence}/{origin.incarnation}/{origin.controller}/{self.stream.domain}"
 
 
 def build_time_cursor(wall_ms: int) -> AuditCursor:
@@ -60,9 +57,7 @@ def parse_cursor(text: str) -> AuditCursor:
         incarnation, controller, domain = parts[2:]
     except ValueError as error:
         raise build_invalid_token_error() from error
-    return AuditCursor(
-        hlc_timestamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence
-    )
+    return AuditCursor(hlc_timestamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence)
 
 
 def to_audit_entry(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_pb2.AuditEntry:
@@ -130,9 +125,7 @@ class AuditReader(AuditLog):
         self._recent_entries = reversed(list(replica.state.audits))
         self._raw_events: dict[tuple[StreamId, int], bytes] = {}
 
-    async def newest_first(
-        self, after: AuditCursor | None
-    ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+    async def newest_first(self, after: AuditCursor | None) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
         """Yields the applied entries that follow the cursor `after`, newest first.
 
         Streams are merged lazily: an event run is loaded only when it could contain the next entry.
@@ -159,22 +152,13 @@ class AuditReader(AuditLog):
                 if after is None or cursor.sort_key > after.sort_key:
                     heapq.heappush(entries, (cursor.sort_key, cursor, entry))
 
-    async def _read_run(
-        self, stream: StreamId, run: int
-    ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+    async def _read_run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
         """Yields the applied entries in one event run."""
         stream_state = self._streams[stream]
         first_sequence = stream_state.index.last_sequence(run - 1) + 1 if run else 1
-        for sequence in range(
-            first_sequence, min(stream_state.index.last_sequence(run), stream_state.applied) + 1
-        ):
+        for sequence in range(first_sequence, min(stream_state.index.last_sequence(run), stream_state.applied) + 1):
             hlc_timestamp, entry = await self.read_entry(stream, sequence)
-            yield (
-                AuditCursor(
-                    stream_state.index.clamp_timestamp(run, hlc_timestamp), stream, sequence
-                ),
-                entry,
-            )
+            yield (AuditCursor(stream_state.index.clamp_timestamp(run, hlc_timestamp), stream, sequence), entry)
 
     async def _read_event(self, stream: StreamId, sequence: int) -> bytes:
         return self._find_cached(stream, sequence) or await super()._read_event(stream, sequence)

@@ -64,9 +64,7 @@ class LogVerification:
         self._is_wanted = is_wanted
         self._gap_finder = gap_finder
         self._checks = {
-            stream: _StreamCheck(
-                stream_state.received, stream_state.chain_hash, chain_start(stream)
-            )
+            stream: _StreamCheck(stream_state.received, stream_state.chain_hash, chain_start(stream))
             for stream, stream_state in state.streams.items()
             if is_wanted(stream)
         }
@@ -99,25 +97,19 @@ class LogVerification:
         if not commit.commit_id:
             self.log_hash = None
         if commit.offset != offset:
-            self.record_error(
-                f"the commit at offset {offset} claims to be at offset {commit.offset}"
-            )
+            self.record_error(f"the commit at offset {offset} claims to be at offset {commit.offset}")
         for run in self._state.validity.truncations.filter_commit(commit).runs:
             try:
                 stream = stream_from_message(run.stream)
             except InvalidWrite as error:
-                self.record_error(
-                    f"commit {offset} contains events with an invalid stream ID: {error}"
-                )
+                self.record_error(f"commit {offset} contains events with an invalid stream ID: {error}")
                 continue
             self._gap_finder.add(stream, run)
             check = self._checks.get(stream)
             if check is not None:
                 self._check_run(stream, check, run, offset)
             elif self._is_wanted(stream):
-                self.record_error(
-                    f"commit {offset} contains events from an unknown stream: {_format_stream(stream)}"
-                )
+                self.record_error(f"commit {offset} contains events from an unknown stream: {_format_stream(stream)}")
             yield
 
     def verdicts(self) -> list[audit_pb2.StreamVerdict]:
@@ -129,13 +121,9 @@ class LogVerification:
         results = []
         for stream, check in sorted(self._checks.items()):
             if check.sequence < check.received:
-                check.record_error(
-                    f"events {check.sequence + 1} to {check.received} could not be read from the log"
-                )
+                check.record_error(f"events {check.sequence + 1} to {check.received} could not be read from the log")
             elif check.chain_hash != check.final_hash:
-                check.record_error(
-                    "the stored events differ from the events that this controller received"
-                )
+                check.record_error("the stored events differ from the events that this controller received")
             results.append(
                 audit_pb2.StreamVerdict(
                     stream=stream_to_message(stream),
@@ -149,22 +137,16 @@ class LogVerification:
             )
         return results
 
-    def _check_run(
-        self, stream: StreamId, check: _StreamCheck, run: event_pb2.Run, offset: int
-    ) -> None:
+    def _check_run(self, stream: StreamId, check: _StreamCheck, run: event_pb2.Run, offset: int) -> None:
         """Verifies the sequence numbers, hash chain and signature of a signed run of events."""
         last_sequence = run.first_sequence + len(run.events) - 1
         location = f"events {run.first_sequence} to {last_sequence} (commit {offset})"
         if run.first_sequence != check.sequence + 1:
-            check.record_error(
-                f"{location} follow event {check.sequence}: sequence numbers are not contiguous"
-            )
+            check.record_error(f"{location} follow event {check.sequence}: sequence numbers are not contiguous")
         if run.seal.sequence != last_sequence:
             check.record_error(f"{location}: the signature is for event {run.seal.sequence}")
         if not matches_seal(check.chain_hash, run):
-            check.record_error(
-                f"{location}: the chain hash does not match the signed hash; an event was modified"
-            )
+            check.record_error(f"{location}: the chain hash does not match the signed hash; an event was modified")
         seal_error = self._find_seal_error(stream, run.seal)
         if seal_error:
             check.record_error(f"{location}: {seal_error}")
@@ -193,6 +175,4 @@ class LogVerification:
 
 def _format_stream(stream: StreamId) -> str:
     origin = stream.origin
-    return (
-        f"{stream.domain} by {origin.controller}#{origin.incarnation}, {stream.lane.name.lower()}"
-    )
+    return f"{stream.domain} by {origin.controller}#{origin.incarnation}, {stream.lane.name.lower()}"

@@ -52,9 +52,7 @@ class BackupMethods(ServicePart):
             check_reader(self._replica, caller, PAYLOADS)
         recipient = request.recipient_public_key
         if recipient and not is_valid_recipient(recipient):
-            raise InvalidField(
-                "recipient_public_key", f"must be a {X25519_BYTES}-byte X25519 public key"
-            )
+            raise InvalidField("recipient_public_key", f"must be a {X25519_BYTES}-byte X25519 public key")
         if self._export_lock.locked():
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -71,8 +69,7 @@ class BackupMethods(ServicePart):
                     caller,
                     request,
                     resource=f"controllers/{manifest.controller}",
-                    message=f"{manifest.commits} commits, encryption key: "
-                    f"{manifest.encryption.recipient or 'none'}",
+                    message=f"{manifest.commits} commits, encryption key: {manifest.encryption.recipient or 'none'}",
                 )
                 yield backup_pb2.ExportBackupResponse(backup=manifest)
                 hasher = hashlib.sha256()

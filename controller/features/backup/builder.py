@@ -153,9 +153,7 @@ class BackupBuilder:
         while head.next_offset < self._head.next_offset:
             start_s = time.monotonic()
             segment, data = await self._read_next_segment(head)
-            encoded_member = await asyncio.to_thread(
-                writer.encode_member, f"{LOG}{file_name(segment)}", data
-            )
+            encoded_member = await asyncio.to_thread(writer.encode_member, f"{LOG}{file_name(segment)}", data)
             # Sleep for as long as the work took, so that the backup uses at most half of the CPU and disk time.
             await asyncio.sleep(time.monotonic() - start_s)
             yield encoded_member
@@ -209,9 +207,7 @@ class BackupBuilder:
         segments that it overlaps.
         """
         log, end_offset = self._log, self._head.next_offset
-        archived_segment = (
-            await log.read_segment_file(head.next_offset) if isinstance(log, ArchivedLog) else None
-        )
+        archived_segment = await log.read_segment_file(head.next_offset) if isinstance(log, ArchivedLog) else None
         if archived_segment is not None and archived_segment[0].end <= end_offset:
             return archived_segment
         commits, _ = await read_segment_commits(log, head.next_offset, end_offset)
@@ -228,9 +224,7 @@ class BackupBuilder:
             if await run_disk_io(_compute_file_digest, file) != digest:
                 _log.error("skipping a corrupt payload in the backup", extra={"digest": digest})
                 return
-            yield self.writer.start_member(
-                f"{PAYLOADS}{digest.removeprefix('sha256:')}", size_bytes
-            )
+            yield self.writer.start_member(f"{PAYLOADS}{digest.removeprefix('sha256:')}", size_bytes)
             while data := await run_disk_io(file.read, CHUNK_BYTES):
                 yield self.writer.put(data)
 

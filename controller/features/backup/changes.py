@@ -38,10 +38,7 @@ class UnsavedChanges:
     @contextmanager
     def track(self) -> Iterator[None]:
         """Records new changes for the duration of the `with` block."""
-        with (
-            self._replica.changes.listen(self._on_commit),
-            self._replica.keys.listen(self._on_new_keys),
-        ):
+        with self._replica.changes.listen(self._on_commit), self._replica.keys.listen(self._on_new_keys):
             yield
 
     async def load(self, backup_s: float) -> None:

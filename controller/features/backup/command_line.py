@@ -15,10 +15,7 @@ import click
 from controller.config.sections import ConfigError
 from controller.eventlog.errors import LogError
 from controller.features.backup.drill import run_test_restore
-from controller.features.backup.restoring import (
-    RestoreRejected,
-    format_backup_summary,
-)
+from controller.features.backup.restoring import RestoreRejected, format_backup_summary
 from controller.replica.blobs import BlobStoreError
 from souverix.formats.backup.keys import read_key
 from souverix.formats.backup.layout import InvalidBackup

@@ -14,20 +14,13 @@ from controller.config.referenced_files import list_referenced_files
 from controller.config.sections import ControllerConfig, LogSection
 from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt
-from controller.features.backup.restoring import (
-    ProgressCallback,
-    restore,
-    restore_moves,
-    verify_backup,
-)
+from controller.features.backup.restoring import ProgressCallback, restore, restore_moves, verify_backup
 from controller.replica.configured_log import open_log
 from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 
 
-async def run_test_restore(
-    reader: BackupReader, directory: Path, progress: ProgressCallback
-) -> None:
+async def run_test_restore(reader: BackupReader, directory: Path, progress: ProgressCallback) -> None:
     """Restores a backup to a temporary subdirectory of `directory`, and verifies the restored log.
 
     Raises `InvalidBackup` if the backup is invalid, and propagates errors from `restore`.
@@ -41,9 +34,7 @@ async def run_test_restore(
         file.write_bytes(configuration)
         config = load_config(file)
         config = replace(
-            config,
-            controller=replace(config.controller, data_dir=scratch_dir / "data"),
-            log=LogSection(kind="sqlite"),
+            config, controller=replace(config.controller, data_dir=scratch_dir / "data"), log=LogSection(kind="sqlite")
         )
         config = restore_moves(reader, config)
         # Verify secret files but do not write them, so that they never reach the backup disk in plaintext.
@@ -64,6 +55,4 @@ async def _verify_log(config: ControllerConfig, nonce: bytes) -> None:
         while commits := await log.read(next_offset, SEGMENT_BYTES):
             next_offset = commits[-1][0] + 1
         if next_offset != head.next_offset:
-            raise LogCorrupt(
-                f"the restored log ends at offset {next_offset}, expected {head.next_offset}"
-            )
+            raise LogCorrupt(f"the restored log ends at offset {next_offset}, expected {head.next_offset}")

@@ -15,12 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from controller.config import moves
-from controller.config.referenced_files import (
-    KEY_DIRECTORY,
-    MOVES_SETTING,
-    ReferencedFile,
-    list_referenced_files,
-)
+from controller.config.referenced_files import KEY_DIRECTORY, MOVES_SETTING, ReferencedFile, list_referenced_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
@@ -32,15 +27,7 @@ from controller.readmodel.store.connections import StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_log
 from controller.replica.continuity import IncarnationFile, get_witness_file
-from souverix.formats.backup.layout import (
-    BLOBS,
-    CONFIGURATION,
-    FILES,
-    LOG,
-    MAX_OWNERS_BYTES,
-    OWNERS,
-    PAYLOADS,
-)
+from souverix.formats.backup.layout import BLOBS, CONFIGURATION, FILES, LOG, MAX_OWNERS_BYTES, OWNERS, PAYLOADS
 from souverix.formats.backup.reader import BackupMember, BackupReader
 from souverix.payloads.files import PARTIAL, RETAINED, PayloadStore, run_disk_io
 from souverix.trust.durable_files import write_durably
@@ -137,9 +124,7 @@ async def restore(
             result.later_commits = existing_head.next_offset - head.next_offset
             await log.open(head.nonce)
             if head.next_offset and (not log.segments or log.segments[0].first):
-                raise LogCorrupt(
-                    f"the restored log segments in {log.directory.path} are not contiguous"
-                )
+                raise LogCorrupt(f"the restored log segments in {log.directory.path} are not contiguous")
         if existing_head == head:
             # Peers may have events written after the backup, so start a new incarnation to avoid reusing their sequence
             # numbers.
@@ -233,13 +218,9 @@ def _exclusive_lock(data_dir: Path) -> Iterator[None]:
         raise RestoreRejected(f"{data_dir} is in use; stop the controller first") from error
 
 
-async def _require_extends_backup(
-    log: ArchivedLog, existing_head: Head, head: Head, config: ControllerConfig
-) -> None:
+async def _require_extends_backup(log: ArchivedLog, existing_head: Head, head: Head, config: ControllerConfig) -> None:
     """Raises `RestoreRejected` unless the existing log extends the log in the backup."""
-    extends_backup = (
-        existing_head.nonce == head.nonce and existing_head.next_offset >= head.next_offset
-    )
+    extends_backup = existing_head.nonce == head.nonce and existing_head.next_offset >= head.next_offset
     if extends_backup:
         # If the store has been trimmed past this offset, continuity is checked against the archive after the restore.
         with suppress(Trimmed):

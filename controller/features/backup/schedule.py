@@ -114,24 +114,17 @@ class BackupSchedule:
         await self._replica.wait_until_replayed()
         with self._changes.track():
             all_series = (self._scheduled_series, self._on_change)
-            times_s = [
-                await asyncio.to_thread(self._get_latest_backup_time_s, series)
-                for series in all_series
-            ]
+            times_s = [await asyncio.to_thread(self._get_latest_backup_time_s, series) for series in all_series]
             await self._changes.load(max(time_s or 0.0 for time_s in times_s))
             while True:
-                newest_s = await asyncio.to_thread(
-                    self._get_latest_backup_time_s, self._scheduled_series
-                )
+                newest_s = await asyncio.to_thread(self._get_latest_backup_time_s, self._scheduled_series)
                 problem = self._scheduled_series.problem or self._on_change.problem
                 self.status = BackupSignal(newest_s, self._interval_s, problem)
                 await self._attempt(await self._wait_until_due(newest_s))
 
     async def _wait_until_due(self, last_backup_s: float | None) -> _BackupSeries:
         """Waits until a backup is due and returns its series. `last_backup_s` is the last scheduled backup time."""
-        wait_s = (
-            last_backup_s + self._interval_s - time.time() if last_backup_s is not None else 0.0
-        )
+        wait_s = last_backup_s + self._interval_s - time.time() if last_backup_s is not None else 0.0
         scheduled_s = max(time.monotonic() + wait_s, self._scheduled_series.not_before_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(scheduled_s - time.monotonic()):
@@ -181,11 +174,7 @@ class BackupSchedule:
             await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
         _log.info(
             "backup created and verified by a test restore",
-            extra={
-                "path": str(path),
-                "bytes": size_bytes,
-                "seconds": round(time.monotonic() - start_s, 1),
-            },
+            extra={"path": str(path), "bytes": size_bytes, "seconds": round(time.monotonic() - start_s, 1)},
         )
 
     def _clear_scratch(self) -> None:
@@ -212,18 +201,13 @@ class BackupSchedule:
     def _delete_oldest(self, series: _BackupSeries) -> None:
         """Deletes backups beyond the retention limit, starting with any that a wrong clock dated in the future."""
         current_stem = self._prefix + utc_now().strftime(TIME_FORMAT) + series.tag
-        backups = sorted(
-            self._list_tested(series), key=lambda path: path.name.partition(".")[0] <= current_stem
-        )
+        backups = sorted(self._list_tested(series), key=lambda path: path.name.partition(".")[0] <= current_stem)
         for old_path in backups[: -series.retention_count]:
             old_path.unlink()
 
     def _check_disk_space(self, size_bytes: int) -> None:
         """Raises `BackupFailed` unless `size_bytes` plus the reserve are free, or `OSError` if the check fails."""
-        needed_bytes, free_bytes = (
-            size_bytes + RESERVED_BYTES,
-            get_disk_space(self._directory).free_bytes,
-        )
+        needed_bytes, free_bytes = (size_bytes + RESERVED_BYTES, get_disk_space(self._directory).free_bytes)
         if free_bytes < needed_bytes:
             raise BackupFailed(
                 f"{self._directory} has {free_bytes // MIB} MiB free, but a backup and its test "
@@ -258,9 +242,7 @@ class BackupSchedule:
     def _list_tested(self, series: _BackupSeries) -> list[Path]:
         """Lists the backups that passed their test restore, oldest first."""
         paths = self._list_files(series)
-        return sorted(
-            path for path in paths if path.name.endswith((PLAIN_SUFFIX, ENCRYPTED_SUFFIX))
-        )
+        return sorted(path for path in paths if path.name.endswith((PLAIN_SUFFIX, ENCRYPTED_SUFFIX)))
 
     def _get_latest_backup_time_s(self, series: _BackupSeries) -> float | None:
         """Returns the start time of the latest tested backup in Unix seconds, ignoring future-dated files."""

@@ -73,9 +73,7 @@ class CommandService(ServicePart):
     ) -> command_pb2.IssueCommandResponse:
         """Issues a command to the target nodes. A retry with the same request ID returns the original command."""
         self._replica.require_leader()
-        command_id = derive_command_id(
-            caller.principal, request.request_id or secrets.token_hex(16)
-        )
+        command_id = derive_command_id(caller.principal, request.request_id or secrets.token_hex(16))
         subject = get_command_subject(command_id)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         existing_targets = {
@@ -87,8 +85,7 @@ class CommandService(ServicePart):
         now_ms = wall_clock_ms()
         forecaster = DeliveryForecaster(self._replica, now_ms)
         latest_delivery_ms = max(
-            forecaster.latest_delivery_ms(*domain_nodes, request.semantics)
-            for domain_nodes in nodes_by_domain.items()
+            forecaster.latest_delivery_ms(*domain_nodes, request.semantics) for domain_nodes in nodes_by_domain.items()
         )
         # Only the domains behind an air gap get its long lifetime, so that no other node runs the command weeks late.
         wait_ms = {
@@ -110,16 +107,12 @@ class CommandService(ServicePart):
             existing_write = context.proposal.winner(Key(next(iter(records)), subject, COMMAND))
             if existing_write is not None:
                 # Commands are retained longer than request IDs, so check a retry against the stored command.
-                require_same_request(
-                    existing_write.request_digest, request.request_id, context.request_digest
-                )
+                require_same_request(existing_write.request_digest, request.request_id, context.request_digest)
                 return
             for domain, record in records.items():
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
-                    record.override_domain = authorizer.find_highest_domain_with_role(
-                        OVERRIDING_ROLE, caller, domain
-                    )
+                    record.override_domain = authorizer.find_highest_domain_with_role(OVERRIDING_ROLE, caller, domain)
                 context.write(domain, subject, COMMAND, record)
             if request.override_constraints:
                 audit_override(context, caller, records, subject, request.override_constraints)
@@ -135,21 +128,12 @@ class CommandService(ServicePart):
 
         domain = next(iter(records))
         reply: command_pb2.IssueCommandResponse = await write(
-            self._replica,
-            request,
-            caller,
-            domain,
-            subject,
-            decide,
-            fill_reply,
-            needs_authority=False,
+            self._replica, request, caller, domain, subject, decide, fill_reply, needs_authority=False
         )
         if request.validate_only:
             snapshot = await self._take_snapshot(list(records))
             reply.forecasts.extend(
-                forecast_targets(
-                    snapshot, self._state, command_from_fact(domain, record, snapshot.now_ms)
-                )
+                forecast_targets(snapshot, self._state, command_from_fact(domain, record, snapshot.now_ms))
                 for domain, record in records.items()
             )
         return reply
@@ -164,9 +148,7 @@ class CommandService(ServicePart):
             pending_nodes = [
                 node
                 for node in (fact.nodes if is_visible(domain) else ())
-                if get_delivery_state(
-                    self._state, get_delivery_key(DeliveryTarget(domain, command.id, node))
-                )
+                if get_delivery_state(self._state, get_delivery_key(DeliveryTarget(domain, command.id, node)))
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
             expire_ms = fact.expire_time.ToMilliseconds()
@@ -179,9 +161,7 @@ class CommandService(ServicePart):
                 raise InvalidField("targets.filter", "cannot be combined with a list of nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
             domains = DomainScope(self._replica, targets if targets.domain else scope).domains()
-            node_ids = find_matching_nodes(
-                await self._take_snapshot(domains), domains, targets.filter
-            )
+            node_ids = find_matching_nodes(await self._take_snapshot(domains), domains, targets.filter)
             if not node_ids and self._replica.nodes.freshness().pending:
                 raise NotFound(
                     "no nodes match the filter yet, but this controller is still processing changes to nodes"
@@ -208,8 +188,7 @@ class CommandService(ServicePart):
             check_etag(request.etag, command.etag, request.name)
             if command.done:
                 raise WrongState(
-                    f"cannot cancel {request.name}: the command has already finished",
-                    subject=request.name,
+                    f"cannot cancel {request.name}: the command has already finished", subject=request.name
                 )
             cancel_request = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
             for domain in self._find_cancellable_domains(context, command_id):
@@ -222,14 +201,7 @@ class CommandService(ServicePart):
 
         domain = next(domain for domain, _ in iter_command_facts(self._state, command_id))
         return await write(
-            self._replica,
-            request,
-            caller,
-            domain,
-            request.name,
-            decide,
-            fill_reply,
-            needs_authority=False,
+            self._replica, request, caller, domain, request.name, decide, fill_reply, needs_authority=False
         )
 
     async def get_command(
@@ -268,9 +240,7 @@ class CommandService(ServicePart):
             read_command,
             slice_size=1,  # One command can need 10,000 reads from the store.
         )
-        await self._audit_log_reads(
-            caller, request, (command.delivery for command in reply.commands)
-        )
+        await self._audit_log_reads(caller, request, (command.delivery for command in reply.commands))
         return reply
 
     async def list_deliveries(
@@ -292,9 +262,7 @@ class CommandService(ServicePart):
             delivery = get_delivery(self._state, targets[key])
             return delivery if not request.states or delivery.state in request.states else None
 
-        reply: command_pb2.ListDeliveriesResponse = paginate(
-            request, sorted(targets), get_if_matching
-        )
+        reply: command_pb2.ListDeliveriesResponse = paginate(request, sorted(targets), get_if_matching)
         await self._audit_log_reads(caller, request, reply.deliveries)
         return reply
 
@@ -322,8 +290,7 @@ class CommandService(ServicePart):
                 if event.resource is not None:
                     progress.record(event.resource)
                 reply.awaits_late_results = (
-                    bool(progress.indeterminate)
-                    and wall_clock_ms() < command.expire_time.ToMilliseconds()
+                    bool(progress.indeterminate) and wall_clock_ms() < command.expire_time.ToMilliseconds()
                 )
                 yield reply
                 has_sent_initial = has_sent_initial or not event.item
@@ -362,9 +329,7 @@ class CommandService(ServicePart):
             (
                 target
                 for target in targets
-                if target.node == request.node
-                and in_scope(target.domain)
-                and is_visible(target.domain)
+                if target.node == request.node and in_scope(target.domain) and is_visible(target.domain)
             ),
             None,
         )
@@ -385,13 +350,9 @@ class CommandService(ServicePart):
         table = self._state.authority
         state_view = context.proposal
         targets = list_targets(state_view, command_id)
-        unfinished_targets = [
-            target for target in targets if get_delivery(state_view, target).state not in FINISHED
-        ]
+        unfinished_targets = [target for target in targets if get_delivery(state_view, target).state not in FINISHED]
         domains = list(dict.fromkeys(target.domain for target in unfinished_targets))
-        subtree_domains = [
-            domain for domain in domains if table.is_within(domain, self._own_domain)
-        ]
+        subtree_domains = [domain for domain in domains if table.is_within(domain, self._own_domain)]
         if not subtree_domains:
             raise DomainOutOfScope(
                 f"cannot cancel commands/{command_id}: its unfinished deliveries are in "
@@ -413,9 +374,7 @@ class _DeliveryView:
 
     def items(self) -> Iterable[str]:
         """Returns the IDs of the target nodes known to this controller."""
-        self._targets = {
-            target.node: target for target in list_targets(self._state, self._command_id)
-        }
+        self._targets = {target.node: target for target in list_targets(self._state, self._command_id)}
         return sorted(self._targets)
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
@@ -479,7 +438,6 @@ def _require_command(
 
 def _not_found_error(command_id: str) -> NotFound:
     return NotFound(
-        f"commands/{command_id} not found; if it was issued at another controller, it may not have "
-        "been synced yet",
+        f"commands/{command_id} not found; if it was issued at another controller, it may not have been synced yet",
         subject=get_command_subject(command_id),
     )

@@ -27,9 +27,7 @@ from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.v1 import command_pb2, node_pb2
 
 
-def find_matching_nodes(
-    snapshot: Snapshot, domains: Collection[str], node_filter: str
-) -> list[str]:
+def find_matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filter: str) -> list[str]:
     """Returns the IDs of the nodes in `domains` that match `node_filter`.
 
     Raises `InvalidWrite` if the filter is invalid or matches too many nodes.
@@ -40,9 +38,7 @@ def find_matching_nodes(
     return [snapshot.columns.ids.get_id(row) for row in rows.tolist()]
 
 
-def forecast_targets(
-    snapshot: Snapshot, state_view: StateView, command: CommandForNodes
-) -> command_pb2.TargetForecast:
+def forecast_targets(snapshot: Snapshot, state_view: StateView, command: CommandForNodes) -> command_pb2.TargetForecast:
     """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
     domain, action = command.domain, command.action.WhichOneof("action")
     rows = snapshot.columns.ids.find_rows(command.nodes).astype(np.int64)
@@ -87,19 +83,14 @@ def can_start_update(
     needs_live = np.zeros(len(codes), np.bool_)
     for index, code in enumerate(codes.tolist()):
         node_constraints = snapshot.columns.values["constraints"].values[code]
-        levels = [
-            *inherited_levels,
-            ConstraintLevel("", node_pb2.Constraints.FromString(node_constraints)),
-        ]
+        levels = [*inherited_levels, ConstraintLevel("", node_pb2.Constraints.FromString(node_constraints))]
         levels = levels if obeys_windows else without_windows(levels)
         period = find_allowed_period(levels, snapshot.now_ms)
         if period is not None and period.start_ms <= snapshot.now_ms:
             remaining_s[index] = (period.end_ms - snapshot.now_ms) / 1000
         min_battery_pct[index] = get_required_battery_pct(levels)
         needs_live[index] = any(level.constraints.requires_online for level in levels)
-    is_allowed: npt.NDArray[np.bool_] = (
-        snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
-    )
+    is_allowed: npt.NDArray[np.bool_] = snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
     if checks_conditions:
         is_allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
         is_allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]

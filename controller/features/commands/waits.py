@@ -59,17 +59,14 @@ class DeliveryForecaster:
         max_wait_ms = MAX_AT_MOST_ONCE_WAIT_MS if is_at_most_once else MAX_DEFAULT_WAIT_MS
         return max(
             (
-                arrival.time_ms
-                + int(grace_s(min(arrival.last_hop.interval_ms, max_wait_ms) / 1000) * 1000)
+                arrival.time_ms + int(grace_s(min(arrival.last_hop.interval_ms, max_wait_ms) / 1000) * 1000)
                 for arrival in self._predict_arrivals(domain, nodes)
                 if arrival.time_ms - self._issue_ms <= max_wait_ms
             ),
             default=self._issue_ms,
         )
 
-    def predict_waits(
-        self, domain: str, nodes: Sequence[str], expire_ms: int
-    ) -> Iterator[command_pb2.CommandWait]:
+    def predict_waits(self, domain: str, nodes: Sequence[str], expire_ms: int) -> Iterator[command_pb2.CommandWait]:
         """Yields one entry per cause of delivery delay.
 
         Nodes that the command will not reach before `expire_ms` are listed separately.
@@ -122,9 +119,7 @@ class DeliveryForecaster:
             if link is not None and (connection_schedule := get_node_schedule(link)) is not None:
                 unscheduled_count -= 1
                 # The delivery is still pending, so the node did not receive it during its last connection.
-                connection_ms = connection_schedule.first_after(
-                    max(time_ms, connection_schedule.last_ms + 1)
-                )
+                connection_ms = connection_schedule.first_after(max(time_ms, connection_schedule.last_ms + 1))
                 yield _Arrival(connection_ms, 1, connection_schedule, is_node_schedule=True)
         if schedules and unscheduled_count:
             slowest_schedule = max(schedules, key=lambda schedule: schedule.interval_ms)

@@ -11,18 +11,10 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare_conflict, find_merge_blocker
 from controller.fleet.assignment.membership import reassign_on_change
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    find_node_placement,
-    get_conflict_ledger,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, committed_state, find_node_placement, get_conflict_ledger, timestamp
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import parse_resource_id
-from controller.replica.node_rules import (
-    check_etag,
-)
+from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import parse_as_of_time_ms, read_past_conflicts
@@ -49,11 +41,7 @@ from federation.events.merge import (
     pick_winner,
 )
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import (
-    build_conflict_values,
-    format_value_event_name,
-    get_recorded_win_reason,
-)
+from federation.state.conflicts import build_conflict_values, format_value_event_name, get_recorded_win_reason
 from federation.state.state import FederationState
 from federation.writes.node_chains import get_next_epoch
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -74,16 +62,12 @@ class ConflictService(ServicePart):
         is_domain_in_scope = _build_conflict_domain_filter(self._replica, request)
         state_view: StateView = self._state
         if request.HasField("as_of_time"):
-            state_view = await read_past_conflicts(
-                self._replica, is_domain_in_scope, parse_as_of_time_ms(request)
-            )
+            state_view = await read_past_conflicts(self._replica, is_domain_in_scope, parse_as_of_time_ms(request))
         newest_first = sorted(
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
             for conflict_id, (key, write) in get_conflict_ledger(state_view).recorded.items()
             if is_domain_in_scope(key.domain)
-            and (
-                not request.states or _get_conflict_state(state_view, conflict_id) in request.states
-            )
+            and (not request.states or _get_conflict_state(state_view, conflict_id) in request.states)
         )
         return paginate(
             request,
@@ -133,22 +117,15 @@ class ConflictService(ServicePart):
             )
         if not aspects_to_check(key):
             raise WrongState(
-                f"the {key.aspect} of {key.subject} cannot be restored; write a new value instead",
-                domain=key.domain,
+                f"the {key.aspect} of {key.subject} cannot be restored; write a new value instead", domain=key.domain
             )
-        selected_value = _select_value(
-            state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request
-        )
+        selected_value = _select_value(state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request)
 
         def decide(context: WriteContext) -> None:
             values = _require_open_values(context.proposal, conflict_id, key)
             _check_etag(context.proposal, key, request.etag)
-            selected_write = next(
-                value for value in values if _is_same_write(value, selected_value)
-            )
-            self._check_moved_node(
-                context.proposal, key, caller, is_winner=selected_write is values[0]
-            )
+            selected_write = next(value for value in values if _is_same_write(value, selected_value))
+            self._check_moved_node(context.proposal, key, caller, is_winner=selected_write is values[0])
             body = selected_write.body()
             if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
                 body.epoch = get_next_epoch(*(value.body_as(PLACEMENT).epoch for value in values))
@@ -198,9 +175,7 @@ class ConflictService(ServicePart):
         resource = f"domains/{key.domain}/{key.subject}"
         return await write(self._replica, request, caller, key.domain, resource, decide, fill_reply)
 
-    def _check_moved_node(
-        self, state_view: StateView, key: Key, caller: Caller, *, is_winner: bool
-    ) -> None:
+    def _check_moved_node(self, state_view: StateView, key: Key, caller: Caller, *, is_winner: bool) -> None:
         """Restricts restoring a value in a domain that the node has moved out of.
 
         Such a write is copied to the node's current domain and bypasses that domain's rules. Therefore only the winning
@@ -240,9 +215,7 @@ class ConflictService(ServicePart):
 def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
     """Writes the value that resolves a conflict, and reassigns the node if different policies now select it."""
     if key.aspect in (NODE_SPEC, DESIRED_STATE):
-        with reassign_on_change(
-            context.proposal, key.domain, key.subject, context.principal, context.unconfirmed
-        ):
+        with reassign_on_change(context.proposal, key.domain, key.subject, context.principal, context.unconfirmed):
             context.write(*key, body)
     else:
         context.write(*key, body)
@@ -253,27 +226,15 @@ def _build_conflict_domain_filter(replica: Replica, request: Any) -> Callable[[s
 
     Retired domains are excluded unless requested, because their conflicts cannot be resolved.
     """
-    is_domain_in_scope, retired_domains = (
-        domain_filter(replica, request),
-        replica.state.authority.retired,
-    )
+    is_domain_in_scope, retired_domains = (domain_filter(replica, request), replica.state.authority.retired)
     requested_domains = {request.domain, *retired_since(replica.state, request)}
-    return lambda domain: (
-        is_domain_in_scope(domain)
-        and (domain not in retired_domains or domain in requested_domains)
-    )
+    return lambda domain: is_domain_in_scope(domain) and (domain not in retired_domains or domain in requested_domains)
 
 
 class _ConflictView:
     """The watch view of open, new and resolved conflicts. Items are identified by resource name."""
 
-    def __init__(
-        self,
-        state: FederationState,
-        covers_domain: Callable[[str], bool],
-        *,
-        include_resolved: bool,
-    ) -> None:
+    def __init__(self, state: FederationState, covers_domain: Callable[[str], bool], *, include_resolved: bool) -> None:
         self._state = state
         self._covers = covers_domain
         self._include_resolved = include_resolved
@@ -286,8 +247,7 @@ class _ConflictView:
         return [
             f"conflicts/{conflict_id}"
             for conflict_id, (key, _) in ledger.recorded.items()
-            if self._covers(key.domain)
-            and (self._include_resolved or ledger.open_keys.get(key) == conflict_id)
+            if self._covers(key.domain) and (self._include_resolved or ledger.open_keys.get(key) == conflict_id)
         ]
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
@@ -301,18 +261,14 @@ class _ConflictView:
                 self._open_ids[key] = ledger.open_keys[key]
                 conflict_ids.append(ledger.open_keys[key])
         for conflict_id in conflict_ids:
-            if conflict_id in ledger.recorded and self._covers(
-                ledger.recorded[conflict_id][0].domain
-            ):
+            if conflict_id in ledger.recorded and self._covers(ledger.recorded[conflict_id][0].domain):
                 yield f"conflicts/{conflict_id}"
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         """Returns whether a conflict was recorded, or its values changed."""
         key, _ = self._state.conflicts.recorded[item.partition("/")[2]]
         domains = self._state.domains_of_subject.get(item, ())
-        return missed.includes(key) or any(
-            missed.find_subject_keys(domain, item) for domain in domains
-        )
+        return missed.includes(key) or any(missed.find_subject_keys(domain, item) for domain in domains)
 
     def show(self, item: str) -> conflict_pb2.Conflict:
         """Returns the current state of a conflict."""
@@ -341,13 +297,9 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
         rank = committed_state(state_view).rank
-        values = build_conflict_values(
-            key, conflicting_writes(key, state_view.siblings(key), rank), rank
-        )
+        values = build_conflict_values(key, conflicting_writes(key, state_view.siblings(key), rank), rank)
     else:
-        records = (
-            committed_state(state_view).table.peek(key.domain, write.subject).get(CONFLICT, ())
-        )
+        records = committed_state(state_view).table.peek(key.domain, write.subject).get(CONFLICT, ())
         full_record = next((record for record in records if record.dot == write.dot), write)
         values = list(full_record.body_as(CONFLICT).siblings)
     conflict.values.extend(_build_value_message(state_view, key, value) for value in values)
@@ -378,23 +330,15 @@ def _build_value_message(
     return value
 
 
-def _find_event(
-    state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue
-) -> event_pb2.Event:
+def _find_event(state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue) -> event_pb2.Event:
     """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
-    raw_events = (
-        write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded_value)
-    )
+    raw_events = (write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded_value))
     return event_pb2.Event.FromString(recorded_value.event or next(raw_events, b""))
 
 
 def _is_same_write(write: Write, recorded_value: facts_pb2.RecordedValue) -> bool:
     event_id = (*write.origin, write.sequence)
-    return event_id == (
-        recorded_value.controller,
-        recorded_value.incarnation,
-        recorded_value.sequence,
-    )
+    return event_id == (recorded_value.controller, recorded_value.incarnation, recorded_value.sequence)
 
 
 def _require_open_values(state_view: StateView, conflict_id: str, key: Key) -> Siblings:

@@ -43,14 +43,7 @@ from controller.replica.replica import Replica
 from controller.rpc.history import HistoryReader, ReadLimitExceeded
 from controller.rpc.rules.table import RULES
 from federation.errors import InvalidWrite
-from federation.events.aspects import (
-    CONFLICT,
-    DESIRED_STATE,
-    DOMAIN_SPEC,
-    EXISTENCE,
-    NODE_SPEC,
-    POLICY,
-)
+from federation.events.aspects import CONFLICT, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, NODE_SPEC, POLICY
 from federation.events.causality import CausalContext, covers, join, meet
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
@@ -110,28 +103,19 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
             )
         if state.conflicts.open_keys.get(key) != conflict_id:
             winning_write = state.winner(key)
-            if winning_write and not (
-                key in state.conflicts.open_keys or find_merge_blocker(state, key)
-            ):
+            if winning_write and not (key in state.conflicts.open_keys or find_merge_blocker(state, key)):
                 value = winning_write.body()
                 message.resolution = await _describe_resolution(history, base, sides, value)
-                message.current.CopyFrom(
-                    await asyncio.to_thread(_build_diff, key.aspect, base, value)
-                )
+                message.current.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, value))
             raise _MergeBlocked("the conflict is resolved")
         if blocker := find_merge_blocker(state, key):
             raise _MergeBlocked(blocker)
         document, overlaps = await _merge_sides(history, sides)
         if overlaps:
-            fields = [
-                _format_field_path(key.aspect, path)
-                for path in sorted(overlaps)[:MAX_LISTED_CHANGES]
-            ]
+            fields = [_format_field_path(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED_CHANGES]]
             message.overlapping_fields.extend(fields)
             raise _MergeBlocked(f"the changes overlap in {truncate_value(', '.join(fields))}")
-        merged_value = await asyncio.to_thread(
-            _to_validated_value, key.aspect, document, base, sides
-        )
+        merged_value = await asyncio.to_thread(_to_validated_value, key.aspect, document, base, sides)
     except _MergeBlocked as error:
         message.merge_blocker = str(error)
         return ComparisonResult(message)
@@ -150,9 +134,7 @@ def find_merge_blocker(state_view: StateView, key: Key) -> str:
     placement = find_node_placement(state_view, subject, lived_in=domain)
     if placement is not None and placement.domain != domain:
         return f"the node has moved out of domain {domain}"
-    if state_view.siblings(Key(domain, subject, EXISTENCE)) and not exists(
-        state_view, domain, subject
-    ):
+    if state_view.siblings(Key(domain, subject, EXISTENCE)) and not exists(state_view, domain, subject):
         return "the resource has been deleted"
     return ""
 
@@ -174,9 +156,7 @@ class _KeyHistory:
             raise _MergeBlocked(_NOT_RETAINED)
         # The context of a write copied from another domain does not identify the version that its author edited.
         if any(event_pb2.Event.FromString(side.raw).HasField("moved_from") for side in sides):
-            raise _MergeBlocked(
-                "the common base version is unknown because the node moved between domains"
-            )
+            raise _MergeBlocked("the common base version is unknown because the node moved between domains")
         return sides
 
     async def get_value(self, context: CausalContext) -> Any:
@@ -212,25 +192,19 @@ async def _merge_sides(history: _KeyHistory, sides: Sequence[Write]) -> tuple[Do
             _to_document, await history.get_value(meet(merged_context, side.context))
         )
         side_document = await asyncio.to_thread(_to_document, side.body())
-        document, paths = await asyncio.to_thread(
-            merge_documents, base_document, document, side_document
-        )
+        document, paths = await asyncio.to_thread(merge_documents, base_document, document, side_document)
         overlaps.update(paths)
     return document, overlaps
 
 
-async def _describe_resolution(
-    history: _KeyHistory, base: Any, sides: Sequence[Write], current_value: Any
-) -> str:
+async def _describe_resolution(history: _KeyHistory, base: Any, sides: Sequence[Write], current_value: Any) -> str:
     """Describes how the current value relates to the values of a resolved conflict."""
     for side in sides:
         if side.body() == current_value:
             return f"the current value was written at {side.origin.controller}"
     with contextlib.suppress(_MergeBlocked):
         document, overlaps = await _merge_sides(history, sides)
-        merged_value = await asyncio.to_thread(
-            _to_validated_value, sides[0].aspect, document, base, sides
-        )
+        merged_value = await asyncio.to_thread(_to_validated_value, sides[0].aspect, document, base, sides)
         if not overlaps and merged_value == current_value:
             return "the current value merges the changes of all sides"
     return "a later write replaced the conflicting values"
@@ -249,9 +223,7 @@ def _to_document(value: Any) -> Document:
     return document
 
 
-def _to_validated_value(
-    aspect: Aspect, document: Document, base: Any, sides: Sequence[Write]
-) -> Any:
+def _to_validated_value(aspect: Aspect, document: Document, base: Any, sides: Sequence[Write]) -> Any:
     """Converts a merged document to the value to store. Raises `_MergeBlocked` if the value fails validation."""
     no_labels = {"labels": None}
     if aspect not in _VALIDATORS and all(
@@ -271,11 +243,7 @@ def _to_validated_value(
 
 def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictDiff:
     diff = conflict_pb2.ConflictDiff()
-    changes = (
-        change
-        for change in changes_between(aspect, base, value)
-        if change[0] != f"{aspect}.config_hash"
-    )
+    changes = (change for change in changes_between(aspect, base, value) if change[0] != f"{aspect}.config_hash")
     for field, old, new in islice(changes, MAX_LISTED_CHANGES):
         diff.changes.add(field=field, old_value=old, new_value=new)
     diff.omitted_change_count = sum(1 for _ in changes)
@@ -284,6 +252,4 @@ def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictD
 
 def _format_field_path(aspect: Aspect, path: Path) -> str:
     """Formats a path the way `changes_between` does."""
-    return truncate_value(
-        ".".join(json.dumps(name) if "." in name else name for name in (aspect, *path))
-    )
+    return truncate_value(".".join(json.dumps(name) if "." in name else name for name in (aspect, *path)))

@@ -28,11 +28,5 @@ def install(host: Host) -> None:
     host.run_always(ConfigMismatchReporter(replica))
     domains = DomainMethods(replica, peers, lags, counts, host.pending_changes)
     host.provide(DomainSource(domains.create_reader))
-    host.serve(
-        domain_pb2,
-        domains,
-        DomainGovernance(replica),
-        ChildRegistration(replica),
-        DomainLags(replica, lags),
-    )
+    host.serve(domain_pb2, domains, DomainGovernance(replica), ChildRegistration(replica), DomainLags(replica, lags))
     host.serve(availability_pb2, AvailabilityReports(replica))

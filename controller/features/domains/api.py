@@ -6,15 +6,7 @@ domain's own control lane.
 
 from __future__ import annotations
 
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Container,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -43,19 +35,9 @@ from controller.fleet.twin.domain import (
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
 from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, parse_resource_id
 from controller.fleet.twin.freshness import Freshness
-from controller.readmodel.domain_summaries import (
-    DomainSummaries,
-    ScopeSums,
-    cluster_state,
-)
+from controller.readmodel.domain_summaries import DomainSummaries, ScopeSums, cluster_state
 from controller.replica.children import id_reserved_reason
-from controller.replica.node_rules import (
-    NEW_ID_HINT,
-    OPERATE,
-    check_autonomy,
-    check_etag,
-    get_current_freshness,
-)
+from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy, check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_domains
@@ -73,12 +55,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import find_domains_with_collision
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
-from federation.writes.transfers import (
-    authority_key,
-    plan_transfer,
-    require_transferable,
-    unknown_target_error,
-)
+from federation.writes.transfers import authority_key, plan_transfer, require_transferable, unknown_target_error
 from souverix.index_lag import record_index_lag, track_index_lag
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, reads_pb2
@@ -104,9 +81,7 @@ class DomainReader:
 
     def read(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
-        if domain not in get_authority_table(self.state_view).records or not is_known_domain(
-            self.state_view, domain
-        ):
+        if domain not in get_authority_table(self.state_view).records or not is_known_domain(self.state_view, domain):
             return None
         resource = compose_domain(self.state_view, domain, self.freshness)
         if self.summaries is not None:
@@ -123,10 +98,7 @@ class DomainReader:
         baseline = self.baselines.get(domain)
         if baseline is not None:
             counts = resource.usual_node_counts
-            counts.drifting_node_count, counts.absent_node_count = (
-                baseline.drifting,
-                baseline.absent or 0,
-            )
+            counts.drifting_node_count, counts.absent_node_count = (baseline.drifting, baseline.absent or 0)
         return resource
 
     def require_summaries(self, request_field: str) -> DomainSummaries:
@@ -142,10 +114,7 @@ class DomainReader:
 
     def derived_status(self, domain: str) -> tuple[object, ...]:
         """Returns the summaries and reachability of a domain, which change without any write to the domain."""
-        node_summaries = self.summaries and (
-            self.summaries.for_domain(domain),
-            self.summaries.for_cluster(domain),
-        )
+        node_summaries = self.summaries and (self.summaries.for_domain(domain), self.summaries.for_cluster(domain))
         air_gap = self.freshness.find_air_gap_or_uplink(domain)
         changes = air_gap and self.changes.get(air_gap.hop.domain)
         link = self.freshness.is_reachable(domain), controller_mode(domain, self.freshness)
@@ -158,9 +127,7 @@ class DomainView:
     Changes are reported only when `refresh` is called, which rate-limits updates for domains that change constantly.
     """
 
-    def __init__(
-        self, state: FederationState, request: Any, read: Callable[[], Awaitable[DomainReader]]
-    ) -> None:
+    def __init__(self, state: FederationState, request: Any, read: Callable[[], Awaitable[DomainReader]]) -> None:
         self._state = state
         self._request = request
         self._read = read
@@ -195,10 +162,7 @@ class DomainView:
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         """Returns whether a domain's records changed."""
-        return any(
-            key.aspect in DOMAIN_ASPECTS
-            for key in missed.find_subject_keys(item, f"domains/{item}")
-        )
+        return any(key.aspect in DOMAIN_ASPECTS for key in missed.find_subject_keys(item, f"domains/{item}"))
 
     def show(self, item: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted."""
@@ -251,9 +215,7 @@ class DomainMethods(ServicePart):
         self._counts = counts
         self._summary_builder = DomainSummaryBuilder(replica)
 
-    async def get_domain(
-        self, request: domain_pb2.GetDomainRequest, caller: Caller
-    ) -> domain_pb2.GetDomainResponse:
+    async def get_domain(self, request: domain_pb2.GetDomainRequest, caller: Caller) -> domain_pb2.GetDomainResponse:
         """Returns a domain, even if it is retired. Raises `NotFound` if it is deleted or unknown."""
         domain = parse_resource_id(request.name, "domains")
         reader = await self.create_reader(request, [domain], caller)
@@ -271,9 +233,7 @@ class DomainMethods(ServicePart):
             nodes, policies = self._replica.nodes, get_policies_on_path(self._state, domain)
             scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
             resource.cluster_state.CopyFrom(cluster_state(scope, policies))
-            resource.authority.claims.extend(
-                await find_authority_claims(self._replica, domain, self._peers)
-            )
+            resource.authority.claims.extend(await find_authority_claims(self._replica, domain, self._peers))
         return domain_pb2.GetDomainResponse(domain=resource)
 
     async def list_domains(
@@ -298,10 +258,7 @@ class DomainMethods(ServicePart):
         sort_keys = list(keys_by_domain.values())
         if request.drifting_first:
             fractions = reader.require_summaries("drifting_first").drifting_fractions(known_domains)
-            sort_keys = sorted(
-                f"{1 - fractions.get(domain, 0):.9f}\0{key}"
-                for domain, key in keys_by_domain.items()
-            )
+            sort_keys = sorted(f"{1 - fractions.get(domain, 0):.9f}\0{key}" for domain, key in keys_by_domain.items())
         member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
         as_of = reader.freshness.find_oldest_as_of_time(set(known_domains).union(*member_domains))
         reply = await paginate_in_slices(request, sort_keys, get_if_matching, as_of_time=as_of)
@@ -331,9 +288,7 @@ class DomainMethods(ServicePart):
         read_model = reads_pb2.ReadModelFreshness()
 
         async def read() -> DomainReader:
-            domains = [
-                domain for domain in state.authority.records if is_in_scope(state, request, domain)
-            ]
+            domains = [domain for domain in state.authority.records if is_in_scope(state, request, domain)]
             read_model.next_offset = state.next_offset
             with track_index_lag() as lag:
                 reader = await self.create_reader(request, domains, caller)
@@ -380,12 +335,7 @@ class DomainMethods(ServicePart):
             check_depth_limit(self._state, parent)
             term = self._state.authority.get_term(parent)
             autonomy = self._state.authority.records[parent].autonomy
-            declare_domain(
-                context.write,
-                replace(declaration, autonomy=autonomy),
-                term,
-                context.proposal.wall_ms,
-            )
+            declare_domain(context.write, replace(declaration, autonomy=autonomy), term, context.proposal.wall_ms)
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
@@ -400,11 +350,7 @@ class DomainMethods(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
-            check_etag(
-                requested_domain.etag,
-                compute_domain_etag(context.proposal, domain),
-                f"domains/{domain}",
-            )
+            check_etag(requested_domain.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}")
             old_spec = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}")
             old_spec = old_spec or domain_pb2.DomainSpec()
             new_spec = domain_pb2.DomainSpec(parent=old_spec.parent)
@@ -419,9 +365,7 @@ class DomainMethods(ServicePart):
             check_domain_spec(spec)
             # An existing limit for a since-deleted child must not block other changes.
             limited_children = (limit.domain for limit in old_spec.child_limits)
-            _check_child_limits(
-                spec, {*self._state.authority.list_children(domain), *limited_children}
-            )
+            _check_child_limits(spec, {*self._state.authority.list_children(domain), *limited_children})
             record = self._state.authority.records.get(domain)
             _require_own_controller(spec, record.controller if record is not None else "")
             context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
@@ -443,9 +387,7 @@ class DomainMethods(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
-            check_etag(
-                request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}"
-            )
+            check_etag(request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}")
             now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
@@ -468,40 +410,26 @@ class DomainMethods(ServicePart):
         parent = require_transferable(self._state, domain).parent
         target_domain = self._state.keys.find_domain(target) or UNKNOWN_DOMAIN
         is_upstream = self._state.authority.is_within(domain, target_domain)
-        if not is_upstream and not self._replica.authorizer.build_visibility_predicate(caller)(
-            target_domain
-        ):
+        if not is_upstream and not self._replica.authorizer.build_visibility_predicate(caller)(target_domain):
             raise unknown_target_error(target)
 
         def decide(context: WriteContext) -> None:
-            check_etag(
-                request.etag, compute_authority_etag(context.proposal, domain), f"domains/{domain}"
-            )
+            check_etag(request.etag, compute_authority_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE, parent)
             own_controller = context.proposal.identity.controller
             record = plan_transfer(
-                self._state,
-                own_controller,
-                domain,
-                target,
-                force=request.force,
-                reason=request.reason,
+                self._state, own_controller, domain, target, force=request.force, reason=request.reason
             )
             context.write(*authority_key(domain), record)
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
-    async def create_reader(
-        self, request: Any, domains: Sequence[str], caller: Caller
-    ) -> DomainReader:
+    async def create_reader(self, request: Any, domains: Sequence[str], caller: Caller) -> DomainReader:
         """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset.
 
         Raises `InvalidField` if the request has a node filter without the SUMMARY view.
         """
-        replica, is_visible = (
-            self._replica,
-            self._replica.authorizer.build_visibility_predicate(caller),
-        )
+        replica, is_visible = (self._replica, self._replica.authorizer.build_visibility_predicate(caller))
         is_basic_view = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
         if is_basic_view and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "requires the SUMMARY view")
@@ -512,9 +440,7 @@ class DomainMethods(ServicePart):
             historical_summaries = (
                 None
                 if is_basic_view
-                else await self._summary_builder.build_historical(
-                    request, domains, is_visible, freshness
-                )
+                else await self._summary_builder.build_historical(request, domains, is_visible, freshness)
             )
             return DomainReader(state_view, freshness, historical_summaries)
         if is_basic_view:
@@ -524,9 +450,7 @@ class DomainMethods(ServicePart):
         changes = await self._count_changes(domains, summaries.freshness)
         return DomainReader(self._state, summaries.freshness, summaries, lags, baselines, changes)
 
-    async def _count_changes(
-        self, domains: Sequence[str], freshness: Freshness
-    ) -> dict[str, connectivity_pb2.AirGap]:
+    async def _count_changes(self, domains: Sequence[str], freshness: Freshness) -> dict[str, connectivity_pb2.AirGap]:
         """Counts the pending changes of the air gaps that `domains` show."""
         if self._pending_changes is None:
             return {}
@@ -548,9 +472,7 @@ def _list_paths(
 
     def to_message(sort_key: str) -> domain_pb2.Domain:
         domain = sort_key.rpartition("\0")[2]
-        return domain_pb2.Domain(
-            name=f"domains/{domain}", id=domain, path=state.authority.get_path(domain)
-        )
+        return domain_pb2.Domain(name=f"domains/{domain}", id=domain, path=state.authority.get_path(domain))
 
     reply: domain_pb2.ListDomainsResponse = paginate(request, sort_keys, to_message)
     return reply
@@ -591,9 +513,7 @@ def require_unused_domain_id(state_view: StateView, domain: str, parent: str) ->
     """Raises `AlreadyExists` unless the ID `domain` is available for a new child of `parent`."""
     subject = f"domains/{domain}"
     state = committed_state(state_view)
-    is_taken = state.authority.get_record(domain) is not None or find_domains_with_collision(
-        state, subject
-    )
+    is_taken = state.authority.get_record(domain) is not None or find_domains_with_collision(state, subject)
     if is_taken or state_view.siblings(authority_key(domain)):
         raise AlreadyExists(
             f"{subject} already exists or existed previously; domain IDs cannot be reused",
@@ -608,13 +528,9 @@ def check_depth_limit(state: FederationState, parent: str) -> None:
     """Raises `InvalidWrite` if `parent` is too deep for a child, and `NotFound` if its depth is unknown."""
     path = state.authority.get_path(parent)
     if path is None:
-        raise NotFound(
-            f"the ancestors of domain {parent} have not been synced to this controller yet",
-            domain=parent,
-        )
+        raise NotFound(f"the ancestors of domain {parent} have not been synced to this controller yet", domain=parent)
     if len(path) >= MAX_DEPTH:
         raise InvalidWrite(
-            f"cannot create a child of domain {parent}: it is already {len(path)} levels deep (limit "
-            f"{MAX_DEPTH})",
+            f"cannot create a child of domain {parent}: it is already {len(path)} levels deep (limit {MAX_DEPTH})",
             field="spec.parent",
         )

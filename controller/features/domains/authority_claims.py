@@ -49,10 +49,7 @@ async def find_authority_claims(
         if concurrent_record.master_of_record != record.master_of_record:
             claims.append(
                 _build_claim(
-                    concurrent_record.master_of_record,
-                    "CONFLICTING",
-                    (*term[:-1], concurrent_record.term),
-                    time_ms,
+                    concurrent_record.master_of_record, "CONFLICTING", (*term[:-1], concurrent_record.term), time_ms
                 )
             )
     # The record is known to its author, and to peers that have acknowledged all events.
@@ -91,9 +88,7 @@ def _build_claim(
 async def _read_former_masters_of_record(replica: Replica, domain: str) -> list[str]:
     """Returns the masters-of-record from the authority records retained in the event log, newest first."""
     key = authority_key(domain)
-    walk = HistoryWalk(
-        HistoryReader(replica), head_refs(key, replica.state.siblings(key)), is_always_visible
-    )
+    walk = HistoryWalk(HistoryReader(replica), head_refs(key, replica.state.siblings(key)), is_always_visible)
     controllers: list[str] = []
     with contextlib.suppress(ReadLimitExceeded):
         async for past_event in walk.events():
@@ -103,9 +98,7 @@ async def _read_former_masters_of_record(replica: Replica, domain: str) -> list[
     return list(dict.fromkeys(controllers))
 
 
-async def _find_last_write(
-    replica: Replica, domain: str, controller: str
-) -> tuple[Term, int] | None:
+async def _find_last_write(replica: Replica, domain: str, controller: str) -> tuple[Term, int] | None:
     """Returns the authority term and local arrival time of a controller's last write to a domain, or None.
 
     The time is in milliseconds since the epoch.

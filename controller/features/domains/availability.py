@@ -43,8 +43,7 @@ class AvailabilityTally:
         """
         start_ms, end_ms = self._consume(since_ms)
         unobserved_ms = sum(
-            max(0, min(end_ms, until_ms) - max(start_ms, from_ms))
-            for from_ms, until_ms in self.unobserved
+            max(0, min(end_ms, until_ms) - max(start_ms, from_ms)) for from_ms, until_ms in self.unobserved
         )
         self.unknown_ms += unobserved_ms
         spent_ms = end_ms - start_ms - unobserved_ms
@@ -60,9 +59,6 @@ class AvailabilityTally:
     def _consume(self, since_ms: int) -> tuple[int, int]:
         """Marks the period after `since_ms` as counted, and returns the (start, end) interval that this added."""
         # Clock skew between controllers can make a transition appear later than its successor.
-        start_ms, end_ms = (
-            max(self.start_ms, min(since_ms, self.counted_from_ms)),
-            self.counted_from_ms,
-        )
+        start_ms, end_ms = (max(self.start_ms, min(since_ms, self.counted_from_ms)), self.counted_from_ms)
         self.counted_from_ms = start_ms
         return start_ms, end_ms

@@ -94,12 +94,7 @@ class _AvailabilityReport:
     """Computes a report for `nodes`, or for all nodes in `domains`. Times are in milliseconds since the epoch."""
 
     def __init__(
-        self,
-        replica: Replica,
-        domains: Sequence[str],
-        nodes: NodeSelection | None,
-        start_ms: int,
-        end_ms: int,
+        self, replica: Replica, domains: Sequence[str], nodes: NodeSelection | None, start_ms: int, end_ms: int
     ) -> None:
         self._state = replica.state
         self._freshness = get_current_freshness(replica)
@@ -114,9 +109,7 @@ class _AvailabilityReport:
         #: The intervals in which each domain's controller had no leader and therefore did not observe its nodes.
         self._unobserved_periods: dict[str, list[tuple[int, int]]] = {}
 
-    async def stream_responses(
-        self,
-    ) -> AsyncGenerator[availability_pb2.ReportAvailabilityResponse, None]:
+    async def stream_responses(self) -> AsyncGenerator[availability_pb2.ReportAvailabilityResponse, None]:
         """Yields the responses. Raises `LogError`."""
         summary = availability_pb2.AvailabilitySummary(
             start_time=timestamp(self._start_ms),
@@ -229,10 +222,7 @@ class _AvailabilityReport:
         if is_missing:
             tally.add_unknown(self._start_ms)
         node = availability_pb2.NodeAvailability(
-            node=subject.partition("/")[2],
-            domain=domain,
-            outages=tally.outages,
-            earlier_events_missing=is_missing,
+            node=subject.partition("/")[2], domain=domain, outages=tally.outages, earlier_events_missing=is_missing
         )
         set_duration(node.up, tally.up_ms)
         set_duration(node.down, tally.down_ms)

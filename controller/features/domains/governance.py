@@ -55,14 +55,11 @@ class DomainGovernance(ServicePart):
         if not (current_record.parent and current_record.controller):
             problem = "has no controller of its own" if current_record.parent else "is the root"
             raise WrongState(
-                f"domain {domain} {problem}, so autonomy and sync settings do not apply to it",
-                domain=domain,
+                f"domain {domain} {problem}, so autonomy and sync settings do not apply to it", domain=domain
             )
 
         def decide(context: WriteContext) -> None:
-            check_etag(
-                request.etag, compute_authority_etag(context.proposal, domain), f"domains/{domain}"
-            )
+            check_etag(request.etag, compute_authority_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE)
             record = authority_pb2.AuthorityRecord()
             record.CopyFrom(require_authority_record(self._state, domain))
@@ -75,9 +72,7 @@ class DomainGovernance(ServicePart):
             context.write(*authority_key(domain), record)
 
         reply: domain_pb2.ChangeAuthorityResponse
-        reply = await write_domain(
-            self._replica, request, caller, domain, decide, current_record.parent
-        )
+        reply = await write_domain(self._replica, request, caller, domain, decide, current_record.parent)
         return reply
 
     async def retire_domain(
@@ -87,9 +82,7 @@ class DomainGovernance(ServicePart):
         domain, table = parse_resource_id(request.name, "domains"), self._state.authority
         check_text(request.reason, "reason")
         if not request.reason:
-            raise InvalidField(
-                "reason", "is required; it is shown to the retired site if the site reconnects"
-            )
+            raise InvalidField("reason", "is required; it is shown to the retired site if the site reconnects")
         record = table.get_record(domain)
         if record is None:
             raise NotFound(f"domain {domain} not found on this controller", domain=domain)
@@ -99,14 +92,10 @@ class DomainGovernance(ServicePart):
         def decide(context: WriteContext) -> None:
             if domain in table.retired:
                 return
-            check_etag(
-                request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}"
-            )
+            check_etag(request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}")
             check_autonomy(context, OPERATE)
             descendants = [
-                domain_id
-                for domain_id in table.list_subtree(domain)[1:]
-                if is_known_domain(self._state, domain_id)
+                domain_id for domain_id in table.list_subtree(domain)[1:] if is_known_domain(self._state, domain_id)
             ]
             if descendants and not request.include_subtree:
                 raise WrongState(
@@ -134,10 +123,7 @@ class DomainGovernance(ServicePart):
 def write_retirement(context: WriteContext, domain: str, reason: str) -> None:
     """Adds the retirement of a domain to a client's write."""
     retirement = authority_pb2.Retirement(
-        domain=domain,
-        reason=reason,
-        time=timestamp(context.proposal.wall_ms),
-        principal=context.principal,
+        domain=domain, reason=reason, time=timestamp(context.proposal.wall_ms), principal=context.principal
     )
     retire_domain(context.write, context.proposal.state, retirement)
 
@@ -189,15 +175,11 @@ async def write_domain(
 
     def fill_reply(state_view: StateView, reply: Any) -> None:
         if "domain" in reply.DESCRIPTOR.fields_by_name:
-            reply.domain.CopyFrom(
-                compose_domain(state_view, domain, get_current_freshness(replica))
-            )
+            reply.domain.CopyFrom(compose_domain(state_view, domain, get_current_freshness(replica)))
 
     write_function, governing_domain = (write_as_parent, parent) if parent else (write, domain)
     resource = f"domains/{domain}"
-    reply = await write_function(
-        replica, request, caller, governing_domain, resource, decide, fill_reply
-    )
+    reply = await write_function(replica, request, caller, governing_domain, resource, decide, fill_reply)
     if reply.receipt.domain:
         reply.receipt.domain = domain
     return reply
@@ -207,6 +189,4 @@ def check_sync(sync: authority_pb2.SyncStrategy) -> None:
     """Raises `InvalidField` if the frequency is out of range."""
     frequency_s = sync.frequency.ToNanoseconds() / 1e9
     if sync.HasField("frequency") and not MIN_FREQUENCY_S <= frequency_s <= MAX_INTERVAL_S:
-        raise InvalidField(
-            "sync.frequency", f"must be between {MIN_FREQUENCY_S} seconds and 30 days"
-        )
+        raise InvalidField("sync.frequency", f"must be between {MIN_FREQUENCY_S} seconds and 30 days")

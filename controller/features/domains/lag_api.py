@@ -43,10 +43,7 @@ class DomainLags(ServicePart):
         """Returns a domain's sync lag over time. Raises `InvalidField` if `max_points` is negative."""
         check_domain(self._state, check_id(request.domain, "domain"))
         if request.max_points < 0:
-            raise InvalidField(
-                "max_points",
-                f"must not be negative; omit it to use the default of {DEFAULT_POINTS}",
-            )
+            raise InvalidField("max_points", f"must not be negative; omit it to use the default of {DEFAULT_POINTS}")
         end_minute = current_minute = wall_clock_ms() // MINUTE_MS + 1
         if request.HasField("end_time"):
             end_minute = min(current_minute, -(-request.end_time.ToMilliseconds() // MINUTE_MS))
@@ -59,12 +56,8 @@ class DomainLags(ServicePart):
         controller = find_serving_controller(self._state, request.domain)
         # Align the intervals so that all responses use the same boundaries. A partial first interval is omitted.
         start_minute = -(-start_minute // interval_minutes) * interval_minutes
-        points = await asyncio.to_thread(
-            self._history.read, controller, start_minute, end_minute, interval_minutes
-        )
-        baseline = await asyncio.to_thread(
-            self._history.compute_baseline, controller, current_minute
-        )
+        points = await asyncio.to_thread(self._history.read, controller, start_minute, end_minute, interval_minutes)
+        baseline = await asyncio.to_thread(self._history.compute_baseline, controller, current_minute)
         reply = domain_pb2.GetDomainLagResponse(
             controller=controller,
             points=map(to_lag_message, points),
@@ -94,8 +87,6 @@ def find_serving_controller(state: FederationState, domain: str) -> str:
 
 def to_lag_message(lag: Lag) -> domain_pb2.DomainLag:
     """Converts a lag measurement to its API message."""
-    message = domain_pb2.DomainLag(
-        start_time=timestamp(lag.minute * MINUTE_MS), waiting_events=lag.waiting_events
-    )
+    message = domain_pb2.DomainLag(start_time=timestamp(lag.minute * MINUTE_MS), waiting_events=lag.waiting_events)
     message.behind.FromSeconds(lag.behind_s)
     return message

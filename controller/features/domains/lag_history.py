@@ -36,9 +36,7 @@ class LagHistory(PointHistory[Lag]):
         self.remove_expired(now_s)
         last_in_sync_s = {}
         for path in self._list_files():
-            points = self._load(
-                path.name, 0, int(now_s // 60) + 1
-            )  # Skip points written while the clock was ahead.
+            points = self._load(path.name, 0, int(now_s // 60) + 1)  # Skip points written while the clock was ahead.
             in_sync_s = points["time"].astype(np.int64) * 60 - points["first"]
             last_in_sync_s[path.name] = int(in_sync_s.max(initial=0))
         return last_in_sync_s

@@ -55,9 +55,7 @@ class LagRecorder:
             self._in_sync_s = await asyncio.to_thread(self.history.open, time.time())
         try:
             while True:
-                self.latest = {
-                    controller: lag async for controller, lag in iter_in_slices(self._iter_lags())
-                }
+                self.latest = {controller: lag async for controller, lag in iter_in_slices(self._iter_lags())}
                 problem = await asyncio.to_thread(self.history.try_add, self.latest)
                 if problem and problem != logged_error:
                     _log.warning("failed to store the replication lag", extra={"error": problem})
@@ -83,8 +81,7 @@ class LagRecorder:
             and is_valid_id(record.controller)  # The ID is used as a file name.
         }
         by_depth = sorted(
-            domain_by_controller,
-            key=lambda controller: len(table.get_path(domain_by_controller[controller]) or ()),
+            domain_by_controller, key=lambda controller: len(table.get_path(domain_by_controller[controller]) or ())
         )
         for controller in by_depth[:MAX_CONTROLLERS]:
             domain, behind_ms = domain_by_controller[controller], 0
@@ -99,11 +96,7 @@ class LagRecorder:
                     freshness.get_last_bundle_ms(controller),
                 )
                 behind_ms = freshness.now_ms - since_ms
-                is_offline = (
-                    is_grace_over
-                    or controller in self._connected
-                    or freshness.is_between_syncs(domain)
-                )
+                is_offline = is_grace_over or controller in self._connected or freshness.is_between_syncs(domain)
                 if not since_ms or not is_offline:
                     # The controller has never been seen, or is still within the connection grace period.
                     continue

@@ -40,8 +40,4 @@ class NameCollisionReconciler(Reconciler[str]):
         if key == DOMAINS:
             own_domain = self.replica.config.controller.domain
             return write_withdrawals if find_pending_withdrawals(self.state, own_domain) else None
-        return (
-            partial(record_collisions, subject=key)
-            if find_pending_collisions(self.state, key)
-            else None
-        )
+        return partial(record_collisions, subject=key) if find_pending_collisions(self.state, key) else None

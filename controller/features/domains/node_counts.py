@@ -28,10 +28,7 @@ MIN_BASELINE_COUNT = 3
 HOURS_PER_DAY = 24
 
 #: Connectivity modes of nodes that have been offline for longer than expected.
-ABSENT_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
-    connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED,
-)
+ABSENT_MODES = (connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
 
 _log = logging.getLogger(__name__)
 
@@ -68,9 +65,7 @@ class NodeCountRecorder:
                     _log.warning("failed to store node counts", extra={"error": problem})
                 logged_error = problem
                 if hour != computed_hour:
-                    self.baselines = await asyncio.to_thread(
-                        self._compute_baselines, list(measurements), hour
-                    )
+                    self.baselines = await asyncio.to_thread(self._compute_baselines, list(measurements), hour)
                     computed_hour = hour
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:

@@ -42,9 +42,7 @@ class OutageRecorder:
         last_ms, now_ms = int(await heartbeat.load() or 0), wall_clock_ms()
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:
             identity = journal.identity
-            outage = facts_pb2.ControllerOutage(
-                start_time=timestamp(last_ms), end_time=timestamp(now_ms)
-            )
+            outage = facts_pb2.ControllerOutage(start_time=timestamp(last_ms), end_time=timestamp(now_ms))
             await commit(
                 journal,
                 lambda proposal: proposal.write(

@@ -39,10 +39,7 @@ class PointHistory(Generic[Point]):
     """
 
     def __init__(
-        self,
-        directory: Path,
-        make_point: Callable[[int, int, int | None], Point],
-        points_per_day: int,
+        self, directory: Path, make_point: Callable[[int, int, int | None], Point], points_per_day: int
     ) -> None:
         self._directory = directory
         self._make_point = make_point
@@ -60,9 +57,7 @@ class PointHistory(Generic[Point]):
             offset = time % self._capacity * _POINT_DTYPE.itemsize
             file = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o644)
             try:
-                stored_point = np.frombuffer(
-                    os.pread(file, _POINT_DTYPE.itemsize, offset), _POINT_DTYPE
-                )
+                stored_point = np.frombuffer(os.pread(file, _POINT_DTYPE.itemsize, offset), _POINT_DTYPE)
                 if len(stored_point) and stored_point[0]["time"] == time:
                     point = tuple(map(max, point, stored_point[0].item()))
                 os.pwrite(file, np.array(point, _POINT_DTYPE).tobytes(), offset)
@@ -93,13 +88,8 @@ class PointHistory(Generic[Point]):
         if not len(points):
             return []
         points = points[np.argsort(points["time"])]
-        start_times, start_indexes = np.unique(
-            points["time"] // interval * interval, return_index=True
-        )
-        maxima = (
-            np.maximum.reduceat(points[field], start_indexes)
-            for field in ("first", "second_plus_1")
-        )
+        start_times, start_indexes = np.unique(points["time"] // interval * interval, return_index=True)
+        maxima = (np.maximum.reduceat(points[field], start_indexes) for field in ("first", "second_plus_1"))
         return [
             self._make_point(start_time, first_value, second_plus_1 - 1 if second_plus_1 else None)
             for start_time, first_value, second_plus_1 in zip(
@@ -119,9 +109,7 @@ class PointHistory(Generic[Point]):
             int(np.percentile(points[field], BASELINE_PERCENTILE, method="lower"))
             for field in ("first", "second_plus_1")
         )
-        return self._make_point(
-            int(points["time"].min()), first_value, second_plus_1 - 1 if second_plus_1 else None
-        )
+        return self._make_point(int(points["time"].min()), first_value, second_plus_1 - 1 if second_plus_1 else None)
 
     def remove_expired(self, now_s: float) -> None:
         """Removes the series that have not been updated for 30 days."""

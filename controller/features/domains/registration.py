@@ -13,11 +13,7 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.caller import Caller
-from controller.features.domains.api import (
-    check_depth_limit,
-    check_new_spec,
-    require_unused_domain_id,
-)
+from controller.features.domains.api import check_depth_limit, check_new_spec, require_unused_domain_id
 from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.replacement import has_used_keys, write_replacement
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
@@ -36,12 +32,7 @@ from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import (
-    certificate_identity,
-    compute_certificate_key_hash,
-    has_tls_key,
-    parse_der,
-)
+from souverix.trust.certificates import certificate_identity, compute_certificate_key_hash, has_tls_key, parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.generations import get_generation, highest_generation, next_generation
 from souverix.trust.identity import Kind
@@ -68,18 +59,13 @@ class ChildRegistration(ServicePart):
         ca = _parse_ca(request.ca_certificate, domain) if request.ca_certificate else None
         if not self._is_registered(child):
             if request.replace:
-                raise NotFound(
-                    f"{parent} has no child {domain} with the controller {child.controller}",
-                    domain=domain,
-                )
+                raise NotFound(f"{parent} has no child {domain} with the controller {child.controller}", domain=domain)
             # Also check before forwarding, because an upstream controller knows more IDs than the parent.
             self._check_ids_are_free(child)
 
         def decide(context: WriteContext) -> None:
             if self._is_registered(child):
-                if request.replace and not has_used_keys(
-                    context.proposal, domain, child.public_key, None
-                ):
+                if request.replace and not has_used_keys(context.proposal, domain, child.public_key, None):
                     caller.require_restore_proof("replace a child controller")
                     self._replace(context, child, ca, request.reason)
                     return
@@ -103,16 +89,10 @@ class ChildRegistration(ServicePart):
 
     def _is_registered(self, child: DomainDeclaration) -> bool:
         record = self._state.authority.records.get(child.domain)
-        return (
-            record is not None
-            and record.parent == child.spec.parent
-            and record.controller == child.controller
-        )
+        return record is not None and record.parent == child.spec.parent and record.controller == child.controller
 
     def _check_ids_are_free(self, child: DomainDeclaration) -> None:
-        if reason := id_conflict_reason(
-            self._state, child.domain, child.controller, child.spec.parent
-        ):
+        if reason := id_conflict_reason(self._state, child.domain, child.controller, child.spec.parent):
             raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID_HINT)
 
     def _add_child(self, context: WriteContext, child: DomainDeclaration) -> None:
@@ -130,11 +110,7 @@ class ChildRegistration(ServicePart):
         declare_child(context.write, child, (), table.get_term(parent), context.proposal.wall_ms)
 
     def _replace(
-        self,
-        context: WriteContext,
-        child: DomainDeclaration,
-        ca: x509.Certificate | None,
-        reason: str,
+        self, context: WriteContext, child: DomainDeclaration, ca: x509.Certificate | None, reason: str
     ) -> None:
         """Validates a registered child's new CA, and adds the replacement of its keys to the pending write."""
         proposal, domain, key = context.proposal, child.domain, child.public_key
@@ -151,13 +127,9 @@ class ChildRegistration(ServicePart):
                     "must have a higher generation than the old CA, so that clients reject the old host; "
                     f"issue it with --generation {next_generation(trust.known_cas, now)}",
                 )
-        write_replacement(
-            context.write, proposal, domain, key, ca, rotation_id=compute_key_id(key), reason=reason
-        )
+        write_replacement(context.write, proposal, domain, key, ca, rotation_id=compute_key_id(key), reason=reason)
 
-    def _check_matches_registration(
-        self, child: DomainDeclaration, request: domain_pb2.RegisterChildRequest
-    ) -> None:
+    def _check_matches_registration(self, child: DomainDeclaration, request: domain_pb2.RegisterChildRequest) -> None:
         """Checks that a request describes the registered child. A key that has since been changed still matches."""
         state, domain, controller = self._state, child.domain, child.controller
         entitlements = state.keys.entitlements(controller, compute_key_id(child.public_key))
@@ -170,9 +142,7 @@ class ChildRegistration(ServicePart):
             )
         revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
         if revoked_incarnation and max(incarnations) <= revoked_incarnation:
-            raise WrongState(
-                f"this key of {controller} was revoked", domain=domain, next_step=_REPLACE_HINT
-            )
+            raise WrongState(f"this key of {controller} was revoked", domain=domain, next_step=_REPLACE_HINT)
         record = state.authority.records[domain]
         if request.level and request.level != record.level:
             level = enum_field_name(record, "level").lower()
@@ -188,9 +158,7 @@ class ChildRegistration(ServicePart):
             return  # A plaintext controller has no roots to verify against.
         credentials, parent = self._replica.credentials.current, child.spec.parent
         ancestor_trust = trust_on_path(self._state, parent)
-        published_certificates = [
-            certificate for trust in ancestor_trust for certificate in trust.certificates
-        ]
+        published_certificates = [certificate for trust in ancestor_trust for certificate in trust.certificates]
 
         def is_active(certificate: x509.Certificate) -> bool:
             return not any(trust.is_withdrawn(certificate) for trust in ancestor_trust)
@@ -208,9 +176,7 @@ class ChildRegistration(ServicePart):
             ) from error
 
 
-def _parse_declaration(
-    state: FederationState, request: domain_pb2.RegisterChildRequest
-) -> DomainDeclaration:
+def _parse_declaration(state: FederationState, request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
     """Validates a request and fills in the defaults. Raises `InvalidWrite`, or `NotFound` for an unknown parent."""
     domain = check_id(request.domain_id, "domain_id")
     parent = check_id(request.spec.parent, "spec.parent")
@@ -222,9 +188,7 @@ def _parse_declaration(
         raise InvalidField("level", "must be REGIONAL, LOCAL or AUTONOMOUS")
     reason = request.reason or "registered with its public key"
     check_domain(state, parent)
-    child = build_child_declaration(
-        domain, state.authority.records[parent], request.public_key, request.level, reason
-    )
+    child = build_child_declaration(domain, state.authority.records[parent], request.public_key, request.level, reason)
     child.spec.MergeFrom(request.spec)
     controller = check_id(request.controller or child.controller, "controller")
     if request.HasField("autonomy"):
@@ -233,9 +197,7 @@ def _parse_declaration(
         sync = copy.copy(request.sync)
         sync.overrides_settings = False  # Output only.
         child = replace(child, sync=sync)
-    return replace(
-        child, controller=controller, master_of_record=request.master_of_record or controller
-    )
+    return replace(child, controller=controller, master_of_record=request.master_of_record or controller)
 
 
 def _parse_ca(der: bytes, domain: str) -> x509.Certificate:

@@ -62,9 +62,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
         def validate(state_view: StateView) -> bool:
             check_domain(state_view, domain)
-            validator = KeyImportValidator(
-                state_view, self._index, domain, request.replace, can_view
-            )
+            validator = KeyImportValidator(state_view, self._index, domain, request.replace, can_view)
             problems = validator.find_problems(request.entries)
             if problems and not request.validate_only:
                 position, problem = min(problems.items())
@@ -114,12 +112,8 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
     ) -> None:
         """Sets `enroll_time` if the TPM has enrolled."""
         located_node = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
-        if located_node and get_authority_table(state_view).is_within(
-            located_node.placement.domain, resource.domain
-        ):
-            binding = read_active_binding(
-                state_view, located_node.placement.domain, located_node.node_id
-            )
+        if located_node and get_authority_table(state_view).is_within(located_node.placement.domain, resource.domain):
+            binding = read_active_binding(state_view, located_node.placement.domain, located_node.node_id)
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)
 
@@ -128,19 +122,13 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         self._subscriptions.close()
 
     def _write_entry(
-        self,
-        context: WriteContext,
-        domain: str,
-        subject: str,
-        entry: endorsement_pb2.EndorsementKeySpec,
+        self, context: WriteContext, domain: str, subject: str, entry: endorsement_pb2.EndorsementKeySpec
     ) -> None:
         """Writes an allowlist entry, and deletes any other entry for the same node."""
         now = timestamp(context.proposal.wall_ms)
         for _, replaced_subject in self._index.find(context.proposal, entry.node):
             if replaced_subject != subject:
-                context.write(
-                    domain, replaced_subject, EXISTENCE, Existence(exists=False, time=now)
-                )
+                context.write(domain, replaced_subject, EXISTENCE, Existence(exists=False, time=now))
         if not self.kind.exists(context.proposal, domain, subject):
             context.write(domain, subject, EXISTENCE, Existence(exists=True, time=now))
         context.write(domain, subject, ENDORSEMENT_KEY, entry)
@@ -169,8 +157,7 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
         check_text(spec.certificates, "spec.certificates", MAX_CERTIFICATES_BYTES)
         if "PRIVATE KEY" in spec.certificates:
             raise InvalidField(
-                "spec.certificates",
-                "must not contain a private key, because every viewer can read this field",
+                "spec.certificates", "must not contain a private key, because every viewer can read this field"
             )
         try:
             ManufacturerCas(spec.certificates)

@@ -34,9 +34,7 @@ class NodeKeyIndex:
     def add(self, state_view: StateView, domain: str, subject: str) -> None:
         """Indexes an entry after it has been written."""
         entry = ENDORSEMENT_KEY.read(state_view, domain, subject)
-        if entry is not None and (domain, subject) not in (
-            entries := self._entries.get(entry.node, ())
-        ):
+        if entry is not None and (domain, subject) not in (entries := self._entries.get(entry.node, ())):
             self._entries[entry.node] = (*entries, (domain, subject))
 
     def find(self, state_view: StateView, node: str) -> Iterator[tuple[str, str]]:
@@ -78,23 +76,18 @@ class KeyImportValidator(NamedTuple):
     def _check_existing_entries(self, entry: EndorsementKeySpec, subject: str) -> None:
         for listing in iter_listings(self.state_view, entry.fingerprint):
             self._require_same_domain(listing.domain, "the key")
-        if not self.replace and (
-            existing_entry := read_key_entry(self.state_view, self.domain, subject)
-        ):
+        if not self.replace and (existing_entry := read_key_entry(self.state_view, self.domain, subject)):
             difference = (
                 "with different labels or tags"
                 if existing_entry.node == entry.node
                 else f"for node {existing_entry.node}"
             )
-            raise WrongState(
-                f"the key is already registered {difference}; use --replace to update the entry"
-            )
+            raise WrongState(f"the key is already registered {difference}; use --replace to update the entry")
         for domain, _ in self.by_node.find(self.state_view, entry.node):
             self._require_same_domain(domain, f"node {entry.node}")
             if not self.replace:
                 raise WrongState(
-                    f"node {entry.node} is already registered with a different key; use --replace to "
-                    "replace the entry"
+                    f"node {entry.node} is already registered with a different key; use --replace to replace the entry"
                 )
 
     def _require_same_domain(self, domain: str, description: str) -> None:
@@ -111,9 +104,9 @@ class KeyImportValidator(NamedTuple):
         if placement is None:
             return
         domain = placement.domain
-        if enrolling_domain(state_view, domain) != site or not get_authority_table(
-            state_view
-        ).is_within(domain, self.domain):
+        if enrolling_domain(state_view, domain) != site or not get_authority_table(state_view).is_within(
+            domain, self.domain
+        ):
             raise WrongState(
                 f"node ID {node} is already in use in {self._describe_domain(domain)}; register the key in that "
                 "domain, or choose another ID"
@@ -122,9 +115,7 @@ class KeyImportValidator(NamedTuple):
             raise WrongState(f"node {node} was deleted, and node IDs cannot be reused")
         binding = read_active_binding(state_view, domain, node)
         if not self.replace and not (binding and binding.endorsement_key == entry.fingerprint):
-            raise WrongState(
-                f"node {node} already exists; use --replace to allow this TPM to enroll as that node"
-            )
+            raise WrongState(f"node {node} already exists; use --replace to allow this TPM to enroll as that node")
 
     def _describe_domain(self, domain: str) -> str:
         return domain if self.can_view(domain) else "another domain"

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from controller.features.backup.builder import BackupSources
-from controller.features.enrollment.api import (
-    EnrollmentMethods,
-    JoinTokenMethods,
-    LazyEnrollmentIndex,
-)
+from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods, LazyEnrollmentIndex
 from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.issued_users import IssuedUserAudit
 from controller.features.enrollment.join import JoinService
@@ -36,19 +32,9 @@ def install(host: Host) -> None:
             host.run_on_leader(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
             replicas = ReplicaAdmission(sources, issuer, authenticator)
-            tpms = TpmEnrollments(
-                replica, issuer, authenticator, enrollment_index.get, host.node_links.links
-            )
+            tpms = TpmEnrollments(replica, issuer, authenticator, enrollment_index.get, host.node_links.links)
             join = JoinService(
-                replica,
-                issuer,
-                authenticator,
-                renewals,
-                enrollment_index.get,
-                child_admission,
-                users,
-                replicas,
-                tpms,
+                replica, issuer, authenticator, renewals, enrollment_index.get, child_admission, users, replicas, tpms
             )
             listener = EnrollmentListener(replica, authenticator.credentials, join)
             host.run_always(listener)

@@ -21,11 +21,7 @@ from controller.features.enrollment.child_tokens import decrypt_record, encrypt_
 from controller.features.enrollment.children import check_can_delegate
 from controller.features.enrollment.replacement import find_replacement_blocker
 from controller.features.enrollment.replicas import require_shared_etcd
-from controller.features.enrollment.token_validity import (
-    is_orphaned,
-    predates_revocation,
-    required_role,
-)
+from controller.features.enrollment.token_validity import is_orphaned, predates_revocation, required_role
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
@@ -37,12 +33,7 @@ from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import DOMAIN_KINDS, id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
-from controller.replica.node_rules import (
-    NEW_ID_HINT,
-    OPERATE,
-    check_autonomy,
-    check_not_retired,
-)
+from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy, check_not_retired
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate, parse_page
@@ -103,9 +94,7 @@ class _IssuerMethods(ResourceMethods[M]):
 
         if self._issuer is not None and domain == self._own_domain:
             needs_authority = False
-        return await super().write(
-            request, caller, domain, subject, decide_at_issuer, needs_authority=needs_authority
-        )
+        return await super().write(request, caller, domain, subject, decide_at_issuer, needs_authority=needs_authority)
 
     def _ca_unavailable_error(self, domain: str) -> CaUnavailable:
         record = self._state.authority.get_record(domain)
@@ -164,9 +153,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             caller.require_restore_proof(f"create a {enum_field_name(spec, 'kind').lower()} token")
         directory = ReplicaDirectory(self._replica)
         addresses = await directory.addresses()
-        replicas = (
-            await directory.read() if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA else {}
-        )
+        replicas = await directory.read() if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA else {}
         is_reachable = bool(addresses.controllers and addresses.enrollment)
         secret = os.urandom(tokens.SECRET_BYTES)
         token_id = generate_id(caller, request.request_id, 2 * tokens.ID_BYTES)
@@ -177,9 +164,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             nonlocal is_decided_here
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
-            if spec.HasField("node_spec") and get_subject_domains(
-                context.proposal, f"nodes/{spec.node}"
-            ):
+            if spec.HasField("node_spec") and get_subject_domains(context.proposal, f"nodes/{spec.node}"):
                 raise AlreadyExists(
                     f"node {spec.node} already exists, and a token sets attributes only on new nodes",
                     subject=f"nodes/{spec.node}",
@@ -215,8 +200,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 secret_hash=tokens.hash_secret(secret),
                 create_principal=caller.principal,
                 create_time=timestamp(now_ms),
-                needs_role=authorizer.enforced
-                and authorizer.allows(required_role(spec), caller, domain),
+                needs_role=authorizer.enforced and authorizer.allows(required_role(spec), caller, domain),
                 create_groups=caller.groups,
                 incarnation=restored_incarnation(context.proposal, domain),
             )
@@ -260,8 +244,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         def revoke(context: WriteContext, join_token_record: tokens.Record) -> tokens.Record:
             if not tokens.is_revocable(join_token_record, context.proposal.wall_ms):
                 raise WrongState(
-                    f"cannot revoke {request.name}: the token is already used, expired or revoked",
-                    subject=request.name,
+                    f"cannot revoke {request.name}: the token is already used, expired or revoked", subject=request.name
                 )
             record = tokens.Record(revoked=True)
             record.MergeFrom(join_token_record)
@@ -269,18 +252,14 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 
         return await self.replace(request, caller, request, revoke)
 
-    def fill_computed_fields(
-        self, resource: enrollment_pb2.JoinToken, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: enrollment_pb2.JoinToken, state_view: StateView, subject: str) -> None:
         """Fills in the token's current state, and its encrypted fields if this controller can decrypt them."""
         record = JOIN_TOKEN.require(state_view, resource.domain, subject)
         if decrypted_record := decrypt_record(record, self._replica.signer):
             resource.spec.CopyFrom(decrypted_record.spec)
             resource.used_by = decrypted_record.used_by
         resource.state = tokens.evaluate_state(record, wall_clock_ms())
-        if resource.domain == self._own_domain and is_orphaned(
-            self._replica.authorizer, record, resource.domain
-        ):
+        if resource.domain == self._own_domain and is_orphaned(self._replica.authorizer, record, resource.domain):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         is_open = resource.state == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
         if is_open and (
@@ -330,9 +309,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 raise WrongState(blocker, subject=subject, next_step=next_step)
         elif reason := id_conflict_reason(self._state, child, controller, parent):
             rebuild_hint = f"{NEW_ID_HINT}. If {child} has lost its host and its backups, rebuild it with --replace"
-            raise AlreadyExists(
-                reason, subject=subject, next_step=NEW_ID_HINT if blocker else rebuild_hint
-            )
+            raise AlreadyExists(reason, subject=subject, next_step=NEW_ID_HINT if blocker else rebuild_hint)
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
         open_count = self._enrollment_index().count_usable_tokens(domain, now_ms)
@@ -347,13 +324,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     """Implements the RPCs that list, approve and reject enrollments."""
 
-    kind = ResourceKind(
-        enrollment_pb2.Enrollment, enrollments.COLLECTION, ENROLLMENT, deletable=False
-    )
+    kind = ResourceKind(enrollment_pb2.Enrollment, enrollments.COLLECTION, ENROLLMENT, deletable=False)
 
-    def __init__(
-        self, replica: Replica, issuer: Issuer | None, get_index: Callable[[], EnrollmentIndex]
-    ) -> None:
+    def __init__(self, replica: Replica, issuer: Issuer | None, get_index: Callable[[], EnrollmentIndex]) -> None:
         super().__init__(replica, issuer)
         self._get_index = get_index
 
@@ -374,9 +347,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
                         return paginate(request, found, found.get)
         return paginate(request, found, found.get)
 
-    def _iter_names_by_domain(
-        self, request: enrollment_pb2.ListEnrollmentsRequest
-    ) -> Iterator[Iterable[str]]:
+    def _iter_names_by_domain(self, request: enrollment_pb2.ListEnrollmentsRequest) -> Iterator[Iterable[str]]:
         """Yields the unsorted enrollment names of each domain that a page may cover, in the order of the list."""
         scope, after = DomainScope(self._replica, request), parse_page(request).after
         is_pending_only = set(request.stages) == {enrollment_pb2.ENROLLMENT_STAGE_PENDING}
@@ -403,17 +374,13 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     ) -> enrollment_pb2.RejectEnrollmentResponse:
         """Rejects an enrollment. Raises `InvalidField` if the reason is empty."""
         if not request.reason:
-            raise InvalidField(
-                "reason", "is required; it is shown to the person enrolling the machine"
-            )
+            raise InvalidField("reason", "is required; it is shown to the person enrolling the machine")
         return await self._apply_step(EnrollmentStep.REJECT, request, caller)
 
     async def _apply_step(self, step: EnrollmentStep, request: Any, caller: Caller) -> Any:
         check_text(request.reason, "reason", MAX_REASON_BYTES)
 
-        def decide(
-            context: WriteContext, enrollment_record: enrollments.Record
-        ) -> enrollments.Record:
+        def decide(context: WriteContext, enrollment_record: enrollments.Record) -> enrollments.Record:
             now_ms = context.proposal.wall_ms
             return enrollments.apply_decision(
                 enrollment_record, step, now_ms, context.principal, request.reason, request.name
@@ -421,9 +388,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
 
         return await self.replace(request, caller, request, decide)
 
-    def fill_computed_fields(
-        self, resource: enrollment_pb2.Enrollment, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: enrollment_pb2.Enrollment, state_view: StateView, subject: str) -> None:
         """Fills in the node ID, the current stage, and the key and certificate fingerprints."""
         record: enrollments.Record = ENROLLMENT.require(state_view, resource.domain, subject)
         resource.node = record.tpm.node or subject.partition("/")[2]
@@ -442,15 +407,13 @@ def _check_machine_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
         check_id(spec.node, "spec.node")
     if spec.max_uses > (1 if spec.node else tokens.MAX_USES):
         raise InvalidField(
-            "spec.max_uses",
-            f"must be at most {tokens.MAX_USES}, or 1 if the token is for a specific node",
+            "spec.max_uses", f"must be at most {tokens.MAX_USES}, or 1 if the token is for a specific node"
         )
     check_node_spec(spec.node_spec, "spec.node_spec")
     is_relay_token = spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
     if spec.node_spec.kind and (spec.node_spec.kind == node_pb2.NODE_KIND_RELAY) != is_relay_token:
         raise InvalidField(
-            "spec.node_spec.kind",
-            "must be relay for a relay token (--relay), and must not be relay otherwise",
+            "spec.node_spec.kind", "must be relay for a relay token (--relay), and must not be relay otherwise"
         )
 
 
@@ -460,9 +423,7 @@ def _check_child_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     if spec.level and spec.level not in DOMAIN_KINDS:
         raise InvalidField("spec.level", "must be regional, local or autonomous")
     if spec.replace and spec.level:
-        raise InvalidField(
-            "spec.level", "does not apply to a replacement: the domain keeps its level"
-        )
+        raise InvalidField("spec.level", "does not apply to a replacement: the domain keeps its level")
     if spec.replace and not spec.reason:
         raise InvalidField("spec.reason", "is required when replacing a controller")
 

@@ -81,8 +81,7 @@ class NonceIssuer:
     def mark_used(self, nonce: bytes, now_ms: int) -> None:
         """Marks a nonce as used."""
         while self._used_nonces and (
-            len(self._used_nonces) >= MAX_USED_NONCES
-            or next(iter(self._used_nonces.values())) <= now_ms
+            len(self._used_nonces) >= MAX_USED_NONCES or next(iter(self._used_nonces.values())) <= now_ms
         ):
             self._used_nonces.popitem(last=False)
         self._used_nonces[nonce] = now_ms + self._lifetime_ms

@@ -13,15 +13,7 @@ from controller.pki.storage_cipher import StorageCipher
 _PURPOSE = "join-token"
 
 _PRIVATE_FIELDS = FieldMask(
-    paths=[
-        "spec.name",
-        "spec.level",
-        "spec.replace",
-        "spec.reason",
-        "used_by",
-        "key_hash",
-        "certificate",
-    ]
+    paths=["spec.name", "spec.level", "spec.replace", "spec.reason", "used_by", "key_hash", "certificate"]
 )
 
 
@@ -31,9 +23,7 @@ def encrypt_record(record: Record, keys: SigningKeys) -> Record:
     _PRIVATE_FIELDS.MergeMessage(record, private_fields)
     # Merging from an empty record clears the masked fields.
     _PRIVATE_FIELDS.MergeMessage(Record(spec={}), stored_record)
-    stored_record.ciphertext = StorageCipher(keys.storage_key, _PURPOSE).encrypt(
-        private_fields.SerializeToString()
-    )
+    stored_record.ciphertext = StorageCipher(keys.storage_key, _PURPOSE).encrypt(private_fields.SerializeToString())
     return stored_record
 
 

@@ -11,10 +11,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.renewal import parse_csr_key
-from controller.features.enrollment.replacement import (
-    build_key_loss_report,
-    write_controller_replacement,
-)
+from controller.features.enrollment.replacement import build_key_loss_report, write_controller_replacement
 from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
@@ -24,11 +21,7 @@ from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
-from controller.replica.children import (
-    build_child_declaration,
-    get_child_controllers,
-    id_conflict_reason,
-)
+from controller.replica.children import build_child_declaration, get_child_controllers, id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import Replica
 from controller.sync.links import Links
@@ -54,22 +47,14 @@ _KIND = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
 class ChildAdmission:
     """Handles join requests from child controllers."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        issuer: Issuer,
-        authenticator: CertificateAuthenticator,
-        links: Links,
-    ) -> None:
+    def __init__(self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator, links: Links) -> None:
         self._authenticator = authenticator
         self._replica = replica
         self._issuer = issuer
         self._links = links
         self._own_domain = replica.config.controller.domain
 
-    async def admit(
-        self, request: join_pb2.JoinControllerRequest, source: str
-    ) -> join_pb2.JoinControllerResponse:
+    async def admit(self, request: join_pb2.JoinControllerRequest, source: str) -> join_pb2.JoinControllerResponse:
         """Admits a child controller and returns a signed grant with its CA certificate and trust anchors.
 
         Raises `EnrollmentRejected`, `InRecoveryMode`, `InvalidField` or a journal error if the child cannot be
@@ -82,9 +67,7 @@ class ChildAdmission:
         journal = self._replica.journal()
         # Authenticate the token first, so that an unauthenticated client cannot trigger the reads below.
         spec = self._read_token(self._replica.state, token).spec
-        replacement = (
-            await build_key_loss_report(self._replica, spec.name) if spec.replace else None
-        )
+        replacement = await build_key_loss_report(self._replica, spec.name) if spec.replace else None
         config = self._replica.config
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
         bundle = self._authenticator.trust_bundle()
@@ -103,12 +86,8 @@ class ChildAdmission:
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
             # A replacement adds no member, and a token from before the restore is invalid.
             if not spec.replace:
-                recovery.require_not_recovering(
-                    proposal.state, proposal.identity, "admit controllers"
-                )
-            record, is_retry = tokens.redeem(
-                self._read_token(proposal, token), token, key_hash, proposal.wall_ms
-            )
+                recovery.require_not_recovering(proposal.state, proposal.identity, "admit controllers")
+            record, is_retry = tokens.redeem(self._read_token(proposal, token), token, key_hash, proposal.wall_ms)
             if is_retry:
                 self._require_active_child(record, request.signing_key)
             else:
@@ -153,8 +132,7 @@ class ChildAdmission:
         if domain not in get_child_controllers(self._replica.config, state).values():
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
-                f"the token was already used to create domain {domain}, which has since been retired "
-                "or deleted",
+                f"the token was already used to create domain {domain}, which has since been retired or deleted",
                 domain=domain,
             )
         controller = get_controller_id_for_domain(domain)
@@ -182,26 +160,14 @@ class ChildAdmission:
         controller, principal = get_controller_id_for_domain(domain), f"token:{token.id}"
         trust = read_domain_trust(proposal, domain)
         certificate = issuer.sign_in_decision(
-            _issue_child_ca,
-            issuer,
-            issuer.current_ca(),
-            key,
-            domain,
-            trust.known_cas if trust else (),
+            _issue_child_ca, issuer, issuer.current_ca(), key, domain, trust.known_cas if trust else ()
         )
         record.certificate = to_der(certificate)
         encrypted_record = encrypt_record(record, self._replica.signer)
-        proposal.write(
-            self._own_domain, token.subject, JOIN_TOKEN, encrypted_record, principal=principal
-        )
+        proposal.write(self._own_domain, token.subject, JOIN_TOKEN, encrypted_record, principal=principal)
         if spec.replace:
             write_controller_replacement(
-                proposal,
-                domain,
-                signing_key,
-                certificate,
-                token_id=token.id,
-                reason=spec.reason,
+                proposal, domain, signing_key, certificate, token_id=token.id, reason=spec.reason
             )
         else:
             self._declare_domain(proposal, record, signing_key, principal)
@@ -220,14 +186,10 @@ class ChildAdmission:
         )
         write_audit(proposal, audit, domain=self._own_domain)
 
-    def _declare_domain(
-        self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str
-    ) -> None:
+    def _declare_domain(self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str) -> None:
         """Adds the new domain to the proposal. Raises `EnrollmentRejected` if its ID is already in use."""
         state, domain = proposal.state, record.spec.name
-        reason = id_conflict_reason(
-            state, domain, get_controller_id_for_domain(domain), self._own_domain
-        )
+        reason = id_conflict_reason(state, domain, get_controller_id_for_domain(domain), self._own_domain)
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRejected(
                 "ENROLLMENT_NAME_TAKEN",
@@ -248,11 +210,7 @@ class ChildAdmission:
 
 
 def _issue_child_ca(
-    issuer: Issuer,
-    parent_ca: IssuingCa,
-    key: object,
-    domain: str,
-    former_cas: tuple[x509.Certificate, ...] = (),
+    issuer: Issuer, parent_ca: IssuingCa, key: object, domain: str, former_cas: tuple[x509.Certificate, ...] = ()
 ) -> x509.Certificate:
     """Issues the CA certificate for a child domain. Raises `CaUnavailable` if the parent CA cannot issue it."""
     now = issuer.now()
@@ -268,11 +226,7 @@ def check_can_delegate(issuer: Issuer, domain: str) -> None:
     key, parent_chain, now = new_tls_key(), issuer.current_ca().certificates, issuer.now()
     # Sign the test certificate with a throwaway key, so that the PKCS#11 token is not needed.
     child_ca = IssuingCa(
-        key,
-        (
-            _issue_child_ca(issuer, IssuingCa(key, parent_chain), key.public_key(), domain),
-            *parent_chain,
-        ),
+        key, (_issue_child_ca(issuer, IssuingCa(key, parent_chain), key.public_key(), domain), *parent_chain)
     )
     try:
         child_ca.issue(key.public_key(), Kind.CONTROLLER, get_controller_id_for_domain(domain), now)
@@ -283,6 +237,5 @@ def check_can_delegate(issuer: Issuer, domain: str) -> None:
 
 def _delegation_error(issuer: Issuer, domain: str, error: TrustError) -> CaUnavailable:
     return CaUnavailable(
-        f"the CA of {issuer.own_domain} cannot issue a CA certificate for {domain}: {error}",
-        domain=issuer.own_domain,
+        f"the CA of {issuer.own_domain} cannot issue a CA certificate for {domain}: {error}", domain=issuer.own_domain
     )

@@ -35,27 +35,13 @@ from controller.features.enrollment.users import UserAdmission
 from controller.features.enrollment.wiping import WipeHandler
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import enrollments, tokens
-from controller.fleet.enrollment.enrollments import (
-    EnrollmentDecision,
-    EnrollmentIndex,
-    TokenApplicant,
-    admit,
-)
+from controller.fleet.enrollment.enrollments import EnrollmentDecision, EnrollmentIndex, TokenApplicant, admit
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.state_view import (
-    exists,
-    find_node_placement,
-    get_resource_name,
-    get_subject_domains,
-)
+from controller.fleet.state_view import exists, find_node_placement, get_resource_name, get_subject_domains
 from controller.fleet.trust import WithdrawnCa
 from controller.fleet.twin.fields import check_id
-from controller.nodelink.agent_keys import (
-    draft_tpm_release,
-    is_bound_to_certificate,
-    is_pinned_before,
-)
+from controller.nodelink.agent_keys import draft_tpm_release, is_bound_to_certificate, is_pinned_before
 from controller.pki.issuing import Issuer
 from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.replica import Replica
@@ -116,31 +102,22 @@ class JoinService(ServicePart):
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
         """Returns the controller's certificate chain and root certificates, which are public."""
-        credentials, bundle = (
-            self._authenticator.credentials.current,
-            self._authenticator.trust_bundle(),
-        )
+        credentials, bundle = (self._authenticator.credentials.current, self._authenticator.trust_bundle())
         return join_pb2.GetTrustAnchorsResponse(
-            certificates=[
-                to_der(cert) for cert in credentials.certificates if cert not in credentials.roots
-            ],
+            certificates=[to_der(cert) for cert in credentials.certificates if cert not in credentials.roots],
             roots=[to_der(cert) for cert in credentials.roots],
             successions=bundle.successions if bundle is not None else (),
             moves=self._authenticator.former_domains.notices,
         )
 
-    async def enroll(
-        self, request: join_pb2.EnrollRequest, caller: Caller
-    ) -> join_pb2.EnrollResponse:
+    async def enroll(self, request: join_pb2.EnrollRequest, caller: Caller) -> join_pb2.EnrollResponse:
         """Enrolls a machine with a join token, or queues it for approval."""
         with self._limit_failures(caller):
             check_token_not_invalidated(self._replica, request.token)
             token = tokens.parse_token(request.token)
             node = check_id(request.node, "node")
             key = parse_csr_key(request.request)
-            applicant = TokenApplicant(
-                node, token, public_key_hash(key), caller.source, request.is_relay
-            )
+            applicant = TokenApplicant(node, token, public_key_hash(key), caller.source, request.is_relay)
             journal = self._replica.journal()
             commit_result = await self._issuer.submit(
                 journal.submit, partial(self._admit, applicant=applicant, key=key)
@@ -149,8 +126,7 @@ class JoinService(ServicePart):
             if outcome.stage is EnrollmentStage.PENDING:
                 return join_pb2.EnrollResponse(
                     pending=join_pb2.EnrollmentPending(
-                        retry_after=Duration(seconds=PENDING_RETRY_S),
-                        expire_time=outcome.record.expire_time,
+                        retry_after=Duration(seconds=PENDING_RETRY_S), expire_time=outcome.record.expire_time
                     )
                 )
             leaf = parse_der(outcome.record.certificate)
@@ -164,9 +140,7 @@ class JoinService(ServicePart):
         with self._limit_failures(caller):
             return self._tpms.create_challenge(request.claim)
 
-    async def enroll_by_tpm(
-        self, request: join_pb2.EnrollByTpmRequest, caller: Caller
-    ) -> join_pb2.EnrollByTpmResponse:
+    async def enroll_by_tpm(self, request: join_pb2.EnrollByTpmRequest, caller: Caller) -> join_pb2.EnrollByTpmResponse:
         """Binds a node to the keys in its TPM, or queues the TPM for approval."""
         with self._limit_failures(caller):
             return await self._tpms.enroll(request, caller.source)
@@ -196,9 +170,7 @@ class JoinService(ServicePart):
                 async for reply in replies:
                     yield reply
 
-    async def join_user(
-        self, request: join_pb2.JoinUserRequest, caller: Caller
-    ) -> join_pb2.JoinUserResponse:
+    async def join_user(self, request: join_pb2.JoinUserRequest, caller: Caller) -> join_pb2.JoinUserResponse:
         """Issues a user certificate in exchange for a join token."""
         with self._limit_failures(caller):
             check_token_not_invalidated(self._replica, request.token)
@@ -211,9 +183,7 @@ class JoinService(ServicePart):
         # The nonce is valid only in this process, which must be the leader.
         self._replica.require_leader()
         random_bytes = os.urandom(RANDOM_BYTES)
-        return join_pb2.BeginRecoveryResponse(
-            nonce=self._nonces.issue(random_bytes, wall_clock_ms())
-        )
+        return join_pb2.BeginRecoveryResponse(nonce=self._nonces.issue(random_bytes, wall_clock_ms()))
 
     async def recover_certificate(
         self, request: join_pb2.RecoverCertificateRequest, caller: Caller
@@ -228,9 +198,7 @@ class JoinService(ServicePart):
             withdrawn_ca = self._authenticator.find_withdrawn_issuer(request.certificate)
             try:
                 client = self._authenticator.authenticate_der(
-                    request.certificate,
-                    self._issuer.recovery_window,
-                    withdrawn_ca and withdrawn_ca.certificate,
+                    request.certificate, self._issuer.recovery_window, withdrawn_ca and withdrawn_ca.certificate
                 )
             except ClientRejected as error:
                 if error.reason != Reason.EXPIRED.value:
@@ -241,16 +209,9 @@ class JoinService(ServicePart):
                     f"expiry, so enroll this machine again with a new join token ({error})",
                 ) from error
             if withdrawn_ca is not None:
-                check_pinned_key(
-                    self._replica, client, request, withdrawn_ca, self._authenticator.former_domains
-                )
+                check_pinned_key(self._replica, client, request, withdrawn_ca, self._authenticator.former_domains)
             issued_certificate = await self._renewals.issue(
-                client,
-                request.nonce,
-                request.request,
-                request.signature,
-                "certificate.recovered",
-                caller,
+                client, request.nonce, request.request, request.signature, "certificate.recovered", caller
             )
             return join_pb2.RecoverCertificateResponse(issued=issued_certificate)
 
@@ -261,17 +222,13 @@ class JoinService(ServicePart):
         with self._limit_failures(caller):
             return join_pb2.GetWipeOrderResponse(order=self._wipes.get_order(request.certificate))
 
-    async def confirm_wipe(
-        self, request: join_pb2.ConfirmWipeRequest, caller: Caller
-    ) -> join_pb2.ConfirmWipeResponse:
+    async def confirm_wipe(self, request: join_pb2.ConfirmWipeRequest, caller: Caller) -> join_pb2.ConfirmWipeResponse:
         """Records a node's confirmation that it has wiped itself."""
         with self._limit_failures(caller):
             await self._wipes.confirm(request, caller.source)
             return join_pb2.ConfirmWipeResponse()
 
-    def _admit(
-        self, proposal: Proposal, applicant: TokenApplicant, key: EllipticCurvePublicKey
-    ) -> EnrollmentDecision:
+    def _admit(self, proposal: Proposal, applicant: TokenApplicant, key: EllipticCurvePublicKey) -> EnrollmentDecision:
         """Decides an enrollment, and writes the token, enrollment, node and audit entries in a single commit."""
 
         def issue_certificate(kind: Kind) -> bytes:
@@ -286,43 +243,29 @@ class JoinService(ServicePart):
         pending_count = self._enrollment_index().count_pending(domain, now_ms)
         is_open_enrollment = self._replica.config.agents.enrollment == "open"
         outcome = admit(
-            proposal,
-            applicant,
-            domain,
-            now_ms,
-            pending_count,
-            issue_certificate,
-            is_open=is_open_enrollment,
+            proposal, applicant, domain, now_ms, pending_count, issue_certificate, is_open=is_open_enrollment
         )
         is_generic_token = outcome.token is not None and not outcome.token.spec.node
         if is_generic_token and self._enrollment_index().is_listed(domain, applicant.node):
             raise enrollments.name_taken_error(applicant.node)
-        if outcome.stage is EnrollmentStage.ISSUED and self._is_not_yet_valid(
-            outcome.record.certificate
-        ):
+        if outcome.stage is EnrollmentStage.ISSUED and self._is_not_yet_valid(outcome.record.certificate):
             reissued_record = enrollments.Record()
             reissued_record.CopyFrom(outcome.record)
             reissued_record.certificate = issue_certificate(enrollments.KINDS[reissued_record.kind])
             outcome = outcome._replace(record=reissued_record)
         principal = f"token:{applicant.token.id}"
         if outcome.token is not None:
-            proposal.write(
-                domain, applicant.token.subject, JOIN_TOKEN, outcome.token, principal=principal
-            )
+            proposal.write(domain, applicant.token.subject, JOIN_TOKEN, outcome.token, principal=principal)
         write = proposal.winner(Key(domain, applicant.subject, ENROLLMENT))
         if write is None or write.body() != outcome.record:
-            proposal.write(
-                domain, applicant.subject, ENROLLMENT, outcome.record, principal=principal
-            )
+            proposal.write(domain, applicant.subject, ENROLLMENT, outcome.record, principal=principal)
             write_audit(proposal, _build_audit_record(applicant, outcome), domain=domain)
             if outcome.record.certificate:
                 _release_tpm(proposal, applicant, parse_der(outcome.record.certificate))
                 self._ensure_node(proposal, applicant, outcome.record)
         return outcome
 
-    def _ensure_node(
-        self, proposal: Proposal, applicant: TokenApplicant, record: enrollments.Record
-    ) -> None:
+    def _ensure_node(self, proposal: Proposal, applicant: TokenApplicant, record: enrollments.Record) -> None:
         """Creates the node with the token's spec, unless it is already known.
 
         This must not wait for the agent's first connection. Otherwise a machine could get a certificate for an unused
@@ -334,9 +277,7 @@ class JoinService(ServicePart):
         check_can_create_nodes(self._replica)
         principal, proposal_position = f"token:{applicant.token.id}", proposal.mark()
         is_relay = enrollments.KINDS[record.kind] is Kind.RELAY
-        draft_enrolled_node(
-            proposal, principal, domain, applicant.node, record.node_spec, is_relay=is_relay
-        )
+        draft_enrolled_node(proposal, principal, domain, applicant.node, record.node_spec, is_relay=is_relay)
         entry = audit_pb2.AuditRecord(
             principal=principal,
             action="node.enrolled",
@@ -402,9 +343,7 @@ def _release_tpm(proposal: Proposal, applicant: TokenApplicant, leaf: x509.Certi
         write_audit(proposal, record, domain=placement.domain)
 
 
-def _build_audit_record(
-    applicant: TokenApplicant, outcome: EnrollmentDecision
-) -> audit_pb2.AuditRecord:
+def _build_audit_record(applicant: TokenApplicant, outcome: EnrollmentDecision) -> audit_pb2.AuditRecord:
     details = {"token": applicant.token.id, "key": applicant.key_hash.hex()}
     if outcome.record.certificate:
         details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{applicant.node}"
@@ -454,15 +393,11 @@ def check_pinned_key(
     # An attacker with the CA key could forge a certificate for a different identity type, or one that evades
     # revocation.
     if agent_key.certificate_identity not in former_domains.all_identities(client.identity):
-        raise _recovery_error(
-            node, f"the node's key was not pinned for {client.principal} in domain {client.domain}"
-        )
+        raise _recovery_error(node, f"the node's key was not pinned for {client.principal} in domain {client.domain}")
     if not is_bound_to_certificate(state, replica.revocations, placement.domain, node):
         raise _recovery_error(node, "the node's key was pinned for a certificate that is revoked")
     compromised_ms = withdrawn.get_earliest_compromise_ms(former_domains.withdrawn_keys().values())
-    if compromised_ms is not None and not is_pinned_before(
-        state, placement.domain, node, compromised_ms
-    ):
+    if compromised_ms is not None and not is_pinned_before(state, placement.domain, node, compromised_ms):
         raise _recovery_error(node, "the node's key was pinned after the CA was compromised")
 
 

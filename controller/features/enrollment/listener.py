@@ -32,9 +32,7 @@ MAX_IDLE_MS = 60_000
 class EnrollmentListener:
     """A gRPC server for JoinService and health checks only. Does not request client certificates."""
 
-    def __init__(
-        self, replica: Replica, credentials: ReloadedCredentials, join: JoinService
-    ) -> None:
+    def __init__(self, replica: Replica, credentials: ReloadedCredentials, join: JoinService) -> None:
         self._address = replica.config.listen.enrollment_address
         self._credentials = credentials
         self.service = join

@@ -28,7 +28,5 @@ def check_can_create_nodes(replica: Replica) -> None:
 
 def _postponed_error(cause: str) -> ServiceError:
     return ServiceError(
-        grpc.StatusCode.UNAVAILABLE,
-        "ENROLLMENT_POSTPONED",
-        f"{cause}; enrollment will resume when the link is up",
+        grpc.StatusCode.UNAVAILABLE, "ENROLLMENT_POSTPONED", f"{cause}; enrollment will resume when the link is up"
     )

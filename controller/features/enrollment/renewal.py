@@ -15,11 +15,7 @@ from controller.auth.client_identity import CertificateAuthenticator, get_curren
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import AttemptLimiter
-from controller.fleet.attestation.bindings import (
-    binding_if_active,
-    encode_ec_point,
-    read_binding_record,
-)
+from controller.fleet.attestation.bindings import binding_if_active, encode_ec_point, read_binding_record
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.enrollment.errors import CertificateRequestRejected, EnrollmentRejected
@@ -28,13 +24,7 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from souverix.agent.v1 import join_pb2, renewal_pb2
-from souverix.trust.ca import (
-    EARLIEST_RENEWAL_FRACTION,
-    LEAF_LIFETIMES,
-    compute_renewal_time,
-    issue_time,
-    verify_csr,
-)
+from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, LEAF_LIFETIMES, compute_renewal_time, issue_time, verify_csr
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Kind
@@ -53,9 +43,7 @@ ISSUES_PER_LIFETIME = 3
 class CertificateRenewals:
     """Issues replacement certificates, with proof of possession of the old key, rate limiting and auditing."""
 
-    def __init__(
-        self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator
-    ) -> None:
+    def __init__(self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator) -> None:
         self._replica = replica
         self._issuer = issuer
         self._authenticator = authenticator
@@ -116,15 +104,13 @@ class CertificateRenewals:
         if user_lifetime is None and identity.kind not in (Kind.NODE, Kind.RELAY):
             raise EnrollmentRejected(
                 "RENEWAL_NOT_A_MACHINE",
-                f"{identity.principal} is not a node or relay; renew user certificates with "
-                "`souverixctl auth renew`",
+                f"{identity.principal} is not a node or relay; renew user certificates with `souverixctl auth renew`",
             )
         current_certificate = parse_pem(client.leaf)[0]
         if not is_valid_proof(current_certificate, nonce, request, signature):
             raise EnrollmentRejected(
                 "RENEWAL_PROOF_INVALID",
-                f"the renewal request for {identity.principal} is not signed with the current "
-                "certificate's key",
+                f"the renewal request for {identity.principal} is not signed with the current certificate's key",
             )
         key = parse_csr_key(request)
 
@@ -145,9 +131,7 @@ class CertificateRenewals:
         )
         # Omitted for machines, which renew often; `details` has the same information.
         if identity.kind is Kind.USER:
-            record.changes.add(
-                field="fingerprint", old_value=client.fingerprint, new_value=fingerprint(leaf)
-            )
+            record.changes.add(field="fingerprint", old_value=client.fingerprint, new_value=fingerprint(leaf))
         journal = self._replica.journal()
         # Count the certificate before awaiting the commit, so that concurrent RPCs cannot exceed the rate limit.
         self._rate_limiter.record(identity.principal, time.monotonic())
@@ -170,8 +154,7 @@ class CertificateRenewals:
         if wait_s > 0:
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
-                f"too many certificates issued to {principal} (burst limit {ISSUES_BURST}); retry in "
-                f"{wait_s:.0f}s",
+                f"too many certificates issued to {principal} (burst limit {ISSUES_BURST}); retry in {wait_s:.0f}s",
             )
 
 
@@ -203,12 +186,7 @@ class RenewalService(ServicePart):
         _check_requester(client, get_current_client())
         self._renewals.check_due(client)
         issued_certificate = await self._renewals.issue(
-            client,
-            b"",
-            request.request,
-            request.signature,
-            "certificate.renewed",
-            caller,
+            client, b"", request.request, request.signature, "certificate.renewed", caller
         )
         return renewal_pb2.RenewCertificateResponse(issued=issued_certificate)
 
@@ -217,10 +195,7 @@ def check_not_superseded(state_view: StateView, client: ClientIdentity) -> None:
     """Raises `EnrollmentRejected` if the node has been re-enrolled since the client's certificate was issued."""
     identity = client.identity
     latest_certificate = read_issued_certificate(state_view, identity.domain, identity.name)
-    if (
-        latest_certificate
-        and client.not_before < parse_der(latest_certificate).not_valid_before_utc
-    ):
+    if latest_certificate and client.not_before < parse_der(latest_certificate).not_valid_before_utc:
         raise EnrollmentRejected(
             "RENEWAL_SUPERSEDED",
             f"{identity.name} was re-enrolled after this certificate was issued; if this is the "
@@ -252,19 +227,14 @@ def parse_csr_key(request: bytes) -> EllipticCurvePublicKey:
 
 def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -> None:
     """Raises `ClientRejected` unless the requester is the certificate's owner or a relay in the same domain."""
-    subject, requester_identity = (
-        client.identity,
-        requester.identity if requester is not None else None,
+    subject, requester_identity = (client.identity, requester.identity if requester is not None else None)
+    is_relayed = requester_identity is not None and (requester_identity.kind, requester_identity.domain) == (
+        Kind.RELAY,
+        subject.domain,
     )
-    is_relayed = requester_identity is not None and (
-        requester_identity.kind,
-        requester_identity.domain,
-    ) == (Kind.RELAY, subject.domain)
     if requester_identity != subject and not is_relayed:
         requester_name = (
-            requester_identity.principal
-            if requester_identity is not None
-            else "a client without a certificate"
+            requester_identity.principal if requester_identity is not None else "a client without a certificate"
         )
         raise ClientRejected(
             grpc.StatusCode.PERMISSION_DENIED,
@@ -280,10 +250,7 @@ class UserRenewal(ServicePart):
     """
 
     def __init__(
-        self,
-        replica: Replica,
-        authenticator: CertificateAuthenticator | None,
-        renewals: CertificateRenewals | None,
+        self, replica: Replica, authenticator: CertificateAuthenticator | None, renewals: CertificateRenewals | None
     ) -> None:
         super().__init__(replica)
         self._authenticator = authenticator
@@ -300,28 +267,16 @@ class UserRenewal(ServicePart):
             raise no_ca_error(self._own_domain)
         client = get_current_client()
         if client is None or client.identity.kind is not Kind.USER:
-            raise EnrollmentRejected(
-                "RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate"
-            )
+            raise EnrollmentRejected("RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate")
         self._renewals.check_due(client)
         # A renewal would escape a revocation by serial number, and outlast one that expires with the certificate.
         caller.require_restore_proof("renew a user certificate")
         ca_certificates = self._authenticator.trusted_cas(client.domain)
-        lifetime = _get_renewal_lifetime(
-            parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]
-        )
+        lifetime = _get_renewal_lifetime(parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates])
         issued_certificate = await self._renewals.issue(
-            client,
-            b"",
-            request.request,
-            request.signature,
-            "certificate.renewed",
-            caller,
-            lifetime,
+            client, b"", request.request, request.signature, "certificate.renewed", caller, lifetime
         )
-        return enrollment_pb2.RenewUserCertificateResponse(
-            certificates=issued_certificate.certificates
-        )
+        return enrollment_pb2.RenewUserCertificateResponse(certificates=issued_certificate.certificates)
 
 
 def _get_renewal_lifetime(leaf: x509.Certificate, ca_expiry_times: list[datetime]) -> timedelta:

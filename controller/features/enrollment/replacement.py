@@ -51,13 +51,7 @@ def find_replacement_blocker(state: FederationState, domain: str, parent: str) -
 
 
 def write_controller_replacement(
-    proposal: Proposal,
-    domain: str,
-    signing_key: bytes,
-    ca: x509.Certificate,
-    *,
-    token_id: str,
-    reason: str,
+    proposal: Proposal, domain: str, signing_key: bytes, ca: x509.Certificate, *, token_id: str, reason: str
 ) -> None:
     """Adds writes to the proposal that replace a child controller's keys with `signing_key` and `ca`.
 
@@ -80,9 +74,7 @@ def write_controller_replacement(
 async def build_key_loss_report(replica: Replica, domain: str) -> join_pb2.Replacement:
     """Lists the secrets and node certificates that depend on the private keys of the controller of `domain`."""
     state, report = replica.state, join_pb2.Replacement()
-    served_domains = state.authority.find_domains_represented_by(
-        get_controller_id_for_domain(domain)
-    )
+    served_domains = state.authority.find_domains_represented_by(get_controller_id_for_domain(domain))
     for subdomain in state.authority.list_subtree(domain):
         for secret in secrets_in_domain(state, subdomain):
             if parse_key_domain(secret.key) in served_domains:
@@ -96,9 +88,7 @@ async def build_key_loss_report(replica: Replica, domain: str) -> join_pb2.Repla
                 continue
             if is_bound_to_certificate(state_view, replica.revocations, served_domain, node):
                 _append_within_limit(report.recoverable_nodes, node)
-            elif pinned_key(state_view, served_domain, node) or read_issued_certificate(
-                state_view, domain, node
-            ):
+            elif pinned_key(state_view, served_domain, node) or read_issued_certificate(state_view, domain, node):
                 _append_within_limit(report.nodes_to_enroll, node)
     return report
 

@@ -91,9 +91,7 @@ class _JoinSlot:
 class ReplicaAdmission:
     """Handles join requests from new replicas."""
 
-    def __init__(
-        self, sources: BackupSources, issuer: Issuer, authenticator: CertificateAuthenticator
-    ) -> None:
+    def __init__(self, sources: BackupSources, issuer: Issuer, authenticator: CertificateAuthenticator) -> None:
         self._authenticator = authenticator
         self._sources = sources
         self._replica = sources.replica
@@ -116,28 +114,20 @@ class ReplicaAdmission:
         """
         replica, journal = self._replica, self._replica.journal()
         record, is_retry = self._redeem(replica.state, request)
-        new_replica, etcd = (
-            self._build_entry(request, record.spec.name),
-            require_shared_etcd(replica),
-        )
+        new_replica, etcd = (self._build_entry(request, record.spec.name), require_shared_etcd(replica))
         if self._slot is not None and time.monotonic() < self._slot.deadline_s:
             raise _busy_error("another replica is joining")
         slot = self._slot = _JoinSlot()
         try:
             files = {}
             if self._issuer.uses_pkcs11:
-                key, message = (
-                    self._issuer.current_ca().key,
-                    ORIGIN_LABEL + request.recipient_public_key,
-                )
+                key, message = (self._issuer.current_ca().key, ORIGIN_LABEL + request.recipient_public_key)
                 files[ORIGIN_PROOF] = await self._issuer.sign(sign_with_tls_key, key, message)
             await self._check_can_join(etcd, new_replica, is_repeat=is_retry)
             # Register before redeeming the token, so that a used token without a registration implies that the replica
             # was deleted.
             await etcd.put(new_replica.id, new_replica.SerializeToString())
-            await journal.submit(
-                lambda proposal: self._record_join(proposal, request, new_replica, source)
-            )
+            await journal.submit(lambda proposal: self._record_join(proposal, request, new_replica, source))
             if isinstance(replica.log, ArchivedLog):
                 # Make the store retain the commits after the backup until the new replica has archived them.
                 await replica.log.publish_archived_offset(new_replica.id)
@@ -161,9 +151,7 @@ class ReplicaAdmission:
             if self._slot is slot:
                 self._slot = None
 
-    def _redeem(
-        self, state_view: StateView, request: join_pb2.JoinReplicaRequest
-    ) -> tuple[tokens.Record, bool]:
+    def _redeem(self, state_view: StateView, request: join_pb2.JoinReplicaRequest) -> tuple[tokens.Record, bool]:
         """Validates the token, and returns its updated record and whether the request is a retry.
 
         A retry receives the current keys, so it is allowed only until the token expires. Raises `EnrollmentRejected` if
@@ -187,12 +175,9 @@ class ReplicaAdmission:
         ports = (request.port, request.enrollment_port, request.member_port)
         if len({port for port in ports if 0 < port < 65536}) < len(ports):
             raise InvalidField(
-                "port",
-                "must be from 1 to 65535, as must enrollment_port and member_port, and all three must differ",
+                "port", "must be from 1 to 65535, as must enrollment_port and member_port, and all three must differ"
             )
-        address, enrollment_address, member_address = (
-            join_host_port(request.host, port) for port in ports
-        )
+        address, enrollment_address, member_address = (join_host_port(request.host, port) for port in ports)
         return replica_pb2.Replica(
             id=name,
             address=address,
@@ -200,9 +185,7 @@ class ReplicaAdmission:
             member_address=member_address if self._replica.config.log.member_address else "",
         )
 
-    async def _check_can_join(
-        self, etcd: EtcdReplicas, new_replica: replica_pb2.Replica, *, is_repeat: bool
-    ) -> None:
+    async def _check_can_join(self, etcd: EtcdReplicas, new_replica: replica_pb2.Replica, *, is_repeat: bool) -> None:
         """Raises `EnrollmentRejected` if the replica's ID or address is in use, or `ServiceError` if it must wait."""
         replicas = await ReplicaDirectory(self._replica).read()
         if is_repeat and new_replica.id not in replicas:
@@ -215,9 +198,7 @@ class ReplicaAdmission:
         for other_replica in replicas.values():
             member = members.get(other_replica.member_address)
             # An etcd member that has already started cannot rejoin with an empty data directory.
-            is_live = other_replica.id == self._replica.config.controller.replica or (
-                member and member.name
-            )
+            is_live = other_replica.id == self._replica.config.controller.replica or (member and member.name)
             if other_replica == new_replica and not is_live:
                 continue
             if other_replica.id == new_replica.id or new_addresses & {
@@ -230,20 +211,12 @@ class ReplicaAdmission:
                     f"permanently gone, run `souverixctl delete replica {other_replica.id}`",
                 )
             if member is not None and member.isLearner:
-                raise _busy_error(
-                    f"replica {other_replica.id} has not caught up yet; start it, or delete it"
-                )
+                raise _busy_error(f"replica {other_replica.id} has not caught up yet; start it, or delete it")
         if len(replicas.keys() | {new_replica.id}) > MAX_REPLICAS:
-            raise WrongState(
-                f"a controller can have at most {MAX_REPLICAS} replicas; delete a replica first"
-            )
+            raise WrongState(f"a controller can have at most {MAX_REPLICAS} replicas; delete a replica first")
 
     def _record_join(
-        self,
-        proposal: Proposal,
-        request: join_pb2.JoinReplicaRequest,
-        new_replica: replica_pb2.Replica,
-        source: str,
+        self, proposal: Proposal, request: join_pb2.JoinReplicaRequest, new_replica: replica_pb2.Replica, source: str
     ) -> None:
         """Marks the token as used and audits the join. Retries are audited too, because they export the keys again."""
         token = tokens.parse_token(request.token)
@@ -270,6 +243,4 @@ class ReplicaAdmission:
 
 
 def _busy_error(message: str) -> ServiceError:
-    return ServiceError(
-        grpc.StatusCode.RESOURCE_EXHAUSTED, "REPLICA_JOINING", message, retry_after_ms=RETRY_MS
-    )
+    return ServiceError(grpc.StatusCode.RESOURCE_EXHAUSTED, "REPLICA_JOINING", message, retry_after_ms=RETRY_MS)

@@ -42,9 +42,7 @@ def predates_revocation(state: FederationState, domain: str, subject: str) -> bo
     """Returns whether the token's controller has since been revoked, in which case the secret may be compromised."""
     last_revoked_incarnation = state.validity.restrictions.revoked_incarnation
     origins = (write.origin for write in state.siblings(Key(domain, subject, JOIN_TOKEN)))
-    return any(
-        origin.incarnation <= last_revoked_incarnation(origin.controller) for origin in origins
-    )
+    return any(origin.incarnation <= last_revoked_incarnation(origin.controller) for origin in origins)
 
 
 def check_token_not_invalidated(replica: Replica, token: str) -> None:
@@ -69,7 +67,5 @@ def check_token_not_invalidated(replica: Replica, token: str) -> None:
     else:
         return
     raise EnrollmentRejected(
-        "JOIN_TOKEN_REVOKED",
-        f"{cause}; create a new token",
-        subject=get_resource_name(domain, parsed_token.subject),
+        "JOIN_TOKEN_REVOKED", f"{cause}; create a new token", subject=get_resource_name(domain, parsed_token.subject)
     )

@@ -41,9 +41,7 @@ class ParsedTpmClaim:
             raise _build_invalid_proof_error(
                 f"an enrollment claim must contain 1 to {MAX_ENDORSEMENT_KEYS} endorsement keys"
             )
-        self.endorsement_keys = [
-            _parse_key(key.public, KeyKind.ENDORSEMENT) for key in claim.endorsement_keys
-        ]
+        self.endorsement_keys = [_parse_key(key.public, KeyKind.ENDORSEMENT) for key in claim.endorsement_keys]
         self.attestation_key = _parse_key(claim.attestation_key, KeyKind.ATTESTATION)
         self.tls_key = _parse_key(claim.tls_key, KeyKind.SIGNING)
         self.secrets_key = _parse_key(claim.secrets_key, KeyKind.DECRYPTION)
@@ -51,38 +49,28 @@ class ParsedTpmClaim:
             check_id(claim.node, "node")
         check_text(claim.run, "run", MAX_RUN_BYTES)
 
-    def create_credentials(
-        self, challenge_key: bytes, nonce: bytes
-    ) -> list[join_pb2.TpmCredential]:
+    def create_credentials(self, challenge_key: bytes, nonce: bytes) -> list[join_pb2.TpmCredential]:
         """Creates a credential challenge for each endorsement key, derived from the secret `challenge_key`."""
         pairs = zip(self.endorsement_keys, self._derive_secrets(challenge_key, nonce), strict=True)
-        challenges = (
-            make_credential(key, self.attestation_key.name, secret) for key, secret in pairs
-        )
+        challenges = (make_credential(key, self.attestation_key.name, secret) for key, secret in pairs)
         return [join_pb2.TpmCredential(blob=blob, encrypted_seed=seed) for blob, seed in challenges]
 
     def verify(self, challenge_key: bytes, proof: join_pb2.EnrollByTpmRequest) -> None:
         """Raises `EnrollmentRejected` unless all keys are in one TPM. The caller checks that the nonce is fresh."""
         secrets = self._derive_secrets(challenge_key, proof.nonce)
         if not hmac.compare_digest(b"".join(proof.activated), b"".join(secrets)):
-            raise _build_invalid_proof_error(
-                "the TPM did not activate the credential for every endorsement key"
-            )
+            raise _build_invalid_proof_error("the TPM did not activate the credential for every endorsement key")
         digest = tpm_claim_digest(proof.nonce, self._encoded)
         for purpose, key, certification in (
             ("TLS", self.tls_key, proof.tls_certification),
             ("secrets", self.secrets_key, proof.secrets_certification),
         ):
             try:
-                attest = verify_attest(
-                    self.attestation_key, certification.attest, certification.signature
-                )
+                attest = verify_attest(self.attestation_key, certification.attest, certification.signature)
             except StructureError as error:
                 raise _build_invalid_proof_error(str(error)) from error
             if (attest.certified_name, attest.extra_data) != (key.name, digest):
-                raise _build_invalid_proof_error(
-                    f"the TPM did not certify the {purpose} key for this enrollment"
-                )
+                raise _build_invalid_proof_error(f"the TPM did not certify the {purpose} key for this enrollment")
 
     def _derive_secrets(self, challenge_key: bytes, nonce: bytes) -> list[bytes]:
         """Derives a separate secret per endorsement key, so that a TPM cannot claim another TPM's key."""

@@ -16,22 +16,14 @@ from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
-from controller.features.enrollment.preconditions import (
-    check_authority_known,
-    check_can_create_nodes,
-)
+from controller.features.enrollment.preconditions import check_authority_known, check_can_create_nodes
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
 from controller.features.enrollment.token_validity import check_token_not_invalidated
 from controller.features.enrollment.tpm_proofs import ParsedTpmClaim
 from controller.fleet.attestation.bindings import binding_if_active, read_binding_record
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.enrollments import (
-    EnrollmentIndex,
-    Record,
-    select_queue,
-    tpm_enrollment_subject,
-)
+from controller.fleet.enrollment.enrollments import EnrollmentIndex, Record, select_queue, tpm_enrollment_subject
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.hardware import find_listing, verify_manufacturer
 from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
@@ -104,9 +96,7 @@ class TpmEnrollments(ServicePart):
         credentials = ParsedTpmClaim(claim).create_credentials(self._challenge_key, nonce)
         return join_pb2.BeginTpmEnrollmentResponse(nonce=nonce, credentials=credentials)
 
-    async def enroll(
-        self, request: join_pb2.EnrollByTpmRequest, source: str
-    ) -> join_pb2.EnrollByTpmResponse:
+    async def enroll(self, request: join_pb2.EnrollByTpmRequest, source: str) -> join_pb2.EnrollByTpmResponse:
         """Verifies a TPM proof, then either binds the keys to the node or queues the enrollment for approval.
 
         Raises `EnrollmentRejected`, `ClientRejected` or `ServiceError` if the request is rejected. Propagates issuer
@@ -115,15 +105,11 @@ class TpmEnrollments(ServicePart):
         journal, claim = self._replica.journal(), ParsedTpmClaim(request.claim)
         applicant = self._verify_applicant(claim, request, source)
         record = self._decide(self._state, applicant, wall_clock_ms()).record
-        if self._needs_certificate(record) or record != self._read_stored_record(
-            self._state, record
-        ):
+        if self._needs_certificate(record) or record != self._read_stored_record(self._state, record):
             decide = partial(self._write_enrollment, applicant=applicant, claim=claim)
             record = (await self._issuer.submit(journal.submit, decide)).value
         if record.certificate:
-            return join_pb2.EnrollByTpmResponse(
-                issued=self._issuer.to_message(parse_der(record.certificate))
-            )
+            return join_pb2.EnrollByTpmResponse(issued=self._issuer.to_message(parse_der(record.certificate)))
         return join_pb2.EnrollByTpmResponse(pending=self._build_pending_response(record))
 
     def _verify_applicant(
@@ -149,12 +135,7 @@ class TpmEnrollments(ServicePart):
             entry = find_listing(self._state, self._own_domain, key.fingerprint)
             domain = entry.domain if entry is not None else self._own_domain
             manufacturers[key.fingerprint] = verify_manufacturer(
-                self._state,
-                domain,
-                claimed_key.certificate,
-                intermediates,
-                key.key,
-                wall_clock_ms(),
+                self._state, domain, claimed_key.certificate, intermediates, key.key, wall_clock_ms()
             )
         return TpmApplicant(
             manufacturers,
@@ -168,30 +149,20 @@ class TpmEnrollments(ServicePart):
             message.run,
         )
 
-    def _has_agent_key(
-        self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
-    ) -> bool:
+    def _has_agent_key(self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
         """Returns whether the request is signed with the node's pinned agent key."""
         placement = find_node_placement(self._state, f"nodes/{claim.node}", self._own_domain)
-        public_key = (
-            pinned_key(self._state, placement.domain, claim.node) if placement is not None else b""
-        )
+        public_key = pinned_key(self._state, placement.domain, claim.node) if placement is not None else b""
         message = tpm_claim_message(request.nonce, request.claim)
-        return bool(public_key) and Ed25519Verifier().verify(
-            public_key, message, request.agent_signature
-        )
+        return bool(public_key) and Ed25519Verifier().verify(public_key, message, request.agent_signature)
 
-    def _has_certificate(
-        self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
-    ) -> bool:
+    def _has_certificate(self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
         """Returns whether the machine has proved ownership of the node's current or pre-TPM certificate."""
         if not claim.certificate:
             return False
         client = None
         try:
-            client = self._authenticator.authenticate_der(
-                claim.certificate, self._issuer.recovery_window
-            )
+            client = self._authenticator.authenticate_der(claim.certificate, self._issuer.recovery_window)
             check_not_superseded(self._state, client)
         except KeyNotBound as error:
             if binding_if_active(read_binding_record(self._state, claim.node, self._own_domain)):
@@ -209,9 +180,7 @@ class TpmEnrollments(ServicePart):
             )
         )
 
-    def _decide(
-        self, state_view: StateView, applicant: TpmApplicant, now_ms: int
-    ) -> TpmAdmissionDecision:
+    def _decide(self, state_view: StateView, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
         """Returns the admission decision for a TPM enrollment.
 
         Raises `QueueFull` if the approval queue is full, or `ServiceError` if this controller cannot enroll nodes yet.
@@ -228,10 +197,7 @@ class TpmEnrollments(ServicePart):
         decision = TpmAdmission(state_view, context, applicant, now_ms).decide()
         record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
-            previous_record, queue = (
-                self._read_stored_record(state_view, record),
-                select_queue(record),
-            )
+            previous_record, queue = (self._read_stored_record(state_view, record), select_queue(record))
             is_already_queued = (
                 previous_record
                 and evaluate_stage(previous_record, now_ms) is EnrollmentStage.PENDING
@@ -239,8 +205,7 @@ class TpmEnrollments(ServicePart):
             )
             if (
                 not is_already_queued
-                and self._enrollment_index().count_pending(self._own_domain, now_ms, queue)
-                >= queue.limit
+                and self._enrollment_index().count_pending(self._own_domain, now_ms, queue) >= queue.limit
             ):
                 raise QueueFull(
                     f"{queue.limit} {queue.members} are already awaiting approval in domain "
@@ -259,11 +224,7 @@ class TpmEnrollments(ServicePart):
             last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
             return link.run not in ignored_runs and last_seen_ms > after_ms
         placement = find_node_placement(self._state, f"nodes/{node}", self._own_domain)
-        link_state = (
-            None
-            if placement is None
-            else LINK_STATE.read(self._state, placement.domain, f"nodes/{node}")
-        )
+        link_state = None if placement is None else LINK_STATE.read(self._state, placement.domain, f"nodes/{node}")
         return (
             link_state is not None
             and link_state.run not in ignored_runs
@@ -271,9 +232,7 @@ class TpmEnrollments(ServicePart):
         )
 
     def _read_stored_record(self, state_view: StateView, record: Record) -> Record | None:
-        return ENROLLMENT.read(
-            state_view, self._own_domain, tpm_enrollment_subject(record.tpm.endorsement_key)
-        )
+        return ENROLLMENT.read(state_view, self._own_domain, tpm_enrollment_subject(record.tpm.endorsement_key))
 
     def _needs_certificate(self, record: Record) -> bool:
         """Returns whether a certificate must be issued. A retry reuses the stored certificate while it is valid."""
@@ -296,9 +255,7 @@ class TpmEnrollments(ServicePart):
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
 
-    def _write_enrollment(
-        self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim
-    ) -> Record:
+    def _write_enrollment(self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim) -> Record:
         """Writes an enrollment in a single commit. Repeats the decision first, because the state may have changed."""
         decision = self._decide(proposal, applicant, proposal.wall_ms)
         record, domain, key = decision.record, self._own_domain, claim.tls_key.p256_key
@@ -309,9 +266,7 @@ class TpmEnrollments(ServicePart):
         self._rate_limiter.record(record.tpm.endorsement_key, time.monotonic())
         principal = f"tpm:{record.tpm.endorsement_key[:16]}"
         if decision.token is not None and applicant.token is not None:
-            proposal.write(
-                domain, applicant.token.subject, JOIN_TOKEN, decision.token, principal=principal
-            )
+            proposal.write(domain, applicant.token.subject, JOIN_TOKEN, decision.token, principal=principal)
         if decision.binding is not None:
             context = WriteContext(proposal, principal, False)
             _write_tpm_binding(context, decision, decision.binding, applicant)
@@ -321,9 +276,7 @@ class TpmEnrollments(ServicePart):
             action = "certificate.enrolled" if record.certificate else "enrollment.requested"
             if record.tpm.case == tpm_pb2.TPM_CASE_CLONE and not record.certificate:
                 action = "enrollment.clone_detected"
-            entry = _build_audit_record(
-                record, action, get_resource_name(domain, subject), principal, applicant.source
-            )
+            entry = _build_audit_record(record, action, get_resource_name(domain, subject), principal, applicant.source)
             write_audit(proposal, entry, domain=domain)
         return record
 
@@ -350,32 +303,17 @@ class TpmEnrollments(ServicePart):
 
 
 def _write_tpm_binding(
-    context: WriteContext,
-    decision: TpmAdmissionDecision,
-    binding: tpm_pb2.TpmBinding,
-    applicant: TpmApplicant,
+    context: WriteContext, decision: TpmAdmissionDecision, binding: tpm_pb2.TpmBinding, applicant: TpmApplicant
 ) -> None:
     """Binds the TPM keys to a node. Creates the node if needed, or unpins its agent key if the disk has changed."""
-    proposal, domain, subject = (
-        context.proposal,
-        decision.domain,
-        f"nodes/{decision.record.tpm.node}",
-    )
+    proposal, domain, subject = (context.proposal, decision.domain, f"nodes/{decision.record.tpm.node}")
     if not exists(proposal, domain, subject):
-        draft_enrolled_node(
-            proposal, context.principal, domain, decision.record.tpm.node, decision.node_spec
-        )
+        draft_enrolled_node(proposal, context.principal, domain, decision.record.tpm.node, decision.node_spec)
     elif not applicant.has_disk_key:
-        draft_key_release(
-            context, domain, subject, "the node re-enrolled with the same TPM but a different disk"
-        )
+        draft_key_release(context, domain, subject, "the node re-enrolled with the same TPM but a different disk")
     context.write(domain, subject, TPM_BINDING, binding)
     entry = _build_audit_record(
-        decision.record,
-        "node.tpm_bound",
-        get_resource_name(domain, subject),
-        context.principal,
-        applicant.source,
+        decision.record, "node.tpm_bound", get_resource_name(domain, subject), context.principal, applicant.source
     )
     write_audit(proposal, entry, domain=domain)
 

@@ -32,9 +32,7 @@ _FIRST_BINDING = "bindings/first-administrator"
 class UserAdmission:
     """Handles join requests from users."""
 
-    def __init__(
-        self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator
-    ) -> None:
+    def __init__(self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator) -> None:
         self._replica = replica
         self._issuer = issuer
         self._authenticator = authenticator
@@ -42,9 +40,7 @@ class UserAdmission:
         self._bootstrap_token_path = replica.config.controller.data_dir / tokens.FIRST_FILE
         self._needs_bootstrap = self._bootstrap_token_path.exists()
 
-    async def admit(
-        self, request: join_pb2.JoinUserRequest, source: str
-    ) -> join_pb2.IssuedCertificate:
+    async def admit(self, request: join_pb2.JoinUserRequest, source: str) -> join_pb2.IssuedCertificate:
         """Redeems a join token for a user certificate.
 
         Raises `EnrollmentRejected` if the token is invalid, or `JournalClosed` if this replica cannot accept writes
@@ -67,10 +63,7 @@ class UserAdmission:
                     resource=get_resource_name(domain, token.subject),
                     source=source,
                     outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-                    details={
-                        "bearer": f"user:{record.spec.name}",
-                        "fingerprint": fingerprint(leaf),
-                    },
+                    details={"bearer": f"user:{record.spec.name}", "fingerprint": fingerprint(leaf)},
                 )
                 proposal.write(domain, token.subject, JOIN_TOKEN, record, principal=audit.principal)
                 write_audit(proposal, audit, domain=domain)
@@ -85,9 +78,7 @@ class UserAdmission:
         """Imports the bootstrap token saved by `souverix-controller init`. Raises `ConfigError` if it is unreadable."""
         if self._needs_bootstrap:
             try:
-                record = tokens.Record.FromString(
-                    await asyncio.to_thread(self._bootstrap_token_path.read_bytes)
-                )
+                record = tokens.Record.FromString(await asyncio.to_thread(self._bootstrap_token_path.read_bytes))
             except (OSError, DecodeError) as error:
                 raise ConfigError(
                     f"failed to read the bootstrap token {self._bootstrap_token_path}: {error}"

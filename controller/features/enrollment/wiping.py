@@ -71,9 +71,7 @@ class WipeHandler(ServicePart):
         def decide(proposal: Proposal) -> None:
             target = self._find_target(proposal, request.certificate)
             public_key = parse_der(request.certificate).public_key()
-            if target.order != request.order or not is_signed_by_tls_key(
-                public_key, message, request.signature
-            ):
+            if target.order != request.order or not is_signed_by_tls_key(public_key, message, request.signature):
                 raise EnrollmentRejected(
                     "WIPE_PROOF_INVALID",
                     f"the wipe confirmation from {target.principal} has an invalid signature, "
@@ -86,9 +84,7 @@ class WipeHandler(ServicePart):
 
         await self._replica.journal().submit(decide)
 
-    def _record_wipe(
-        self, proposal: Proposal, target: _WipeTarget, source: str, *, data_wiped: bool
-    ) -> None:
+    def _record_wipe(self, proposal: Proposal, target: _WipeTarget, source: str, *, data_wiped: bool) -> None:
         key = target.lifecycle
         wiped_text = "keys, stored state and data" if data_wiped else "keys and stored state only"
         steps = [
@@ -101,9 +97,7 @@ class WipeHandler(ServicePart):
         ]
         if get_lifecycle_stage(key.read(proposal)) is not LifecycleStage.RETIRED:
             controller = f"controller:{proposal.identity.controller}"
-            steps.append(
-                TransitionRequest(LifecycleTrigger.RETIRE, "wipe confirmed", decided_by=controller)
-            )
+            steps.append(TransitionRequest(LifecycleTrigger.RETIRE, "wipe confirmed", decided_by=controller))
         for request in steps:
             new_state = apply_transition(key.read(proposal), request, proposal.wall_ms)
             proposal.write(*key, new_state, principal=request.decided_by)
@@ -122,9 +116,7 @@ class WipeHandler(ServicePart):
         # Accept a withdrawn CA, because the node may have been offline during a rotation, but not a compromised CA,
         # which could forge the confirmation.
         withdrawn = self._authenticator.find_withdrawn_issuer(certificate)
-        former_ca = (
-            withdrawn.certificate if withdrawn and withdrawn.compromised_ms is None else None
-        )
+        former_ca = withdrawn.certificate if withdrawn and withdrawn.compromised_ms is None else None
         try:
             client = self._authenticator.authenticate_der(certificate, MAX_RECOVERY, former_ca)
         except ClientRejected as rejection:
@@ -135,9 +127,7 @@ class WipeHandler(ServicePart):
             raise _no_wipe_error(client.principal)
         node = find_node(state_view, f"nodes/{client.identity.name}")
         own_id = self._replica.config.controller.id
-        if node is None or not self._state.authority.is_master_of_record(
-            own_id, node.placement.domain
-        ):
+        if node is None or not self._state.authority.is_master_of_record(own_id, node.placement.domain):
             raise _no_wipe_error(client.principal)
         # A user, or a node in another domain, can have a certificate with the same name.
         if certificate_owner(state_view, node.placement.domain, node.subject) != (
@@ -145,9 +135,7 @@ class WipeHandler(ServicePart):
             client.identity.domain,
         ):
             raise _no_wipe_error(client.principal)
-        start_ms = decommission_start_ms(
-            self._replica.histories.get_transitions(node.subject, LIFECYCLE)
-        )
+        start_ms = decommission_start_ms(self._replica.histories.get_transitions(node.subject, LIFECYCLE))
         return _WipeTarget(
             client.principal,
             Key(node.placement.domain, node.subject, LIFECYCLE),

@@ -18,10 +18,7 @@ from controller.features.graph.health import fill_health
 from controller.features.graph.outlined import OutlinedGraph, check_outline
 from controller.features.graph.reads import GraphReader
 from controller.features.graph.watches import GraphWatch
-from controller.fleet.edges import (
-    get_declared_edge,
-    load_declared_edges,
-)
+from controller.fleet.edges import get_declared_edge, load_declared_edges
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.fields import check_relationship
@@ -30,11 +27,7 @@ from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoint
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.graph_sources import DomainSource, RolloutSource
-from controller.rpc.history import (
-    compute_past_freshness,
-    parse_as_of_time_ms,
-    read_all_past_records,
-)
+from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_all_past_records
 from controller.rpc.host import Host
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.checks import endpoint_domains
@@ -79,17 +72,11 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         resolved_request.relationship_id = request.relationship_id or generated_id(request.spec)
         return await super().create(resolved_request, caller)
 
-    def fill_computed_fields(
-        self, resource: graph_pb2.Relationship, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: graph_pb2.Relationship, state_view: StateView, subject: str) -> None:
         """Sets the relationship's health."""
         edge = get_declared_edge(state_view, resource.domain, subject)
         # Anyone who can read the edge may see its health, even if an endpoint has moved out of the edge's domain.
-        condition = (
-            self._create_reader(is_always_visible).evaluator.evaluate(edge)
-            if edge is not None
-            else None
-        )
+        condition = self._create_reader(is_always_visible).evaluator.evaluate(edge) if edge is not None else None
         if condition is not None:
             fill_health(resource.health, condition)
 
@@ -110,9 +97,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         vertex = request.vertex
         collection, _, vertex_id = vertex.partition("/")
         if vertex and (collection not in (DOMAINS, NODES) or not is_valid_id(vertex_id)):
-            raise InvalidField(
-                "vertex", f'{vertex[:160]!r} is not of the form "nodes/{{id}}" or "domains/{{id}}"'
-            )
+            raise InvalidField("vertex", f'{vertex[:160]!r} is not of the form "nodes/{{id}}" or "domains/{{id}}"')
         if not vertex or hasattr(request, "resume_token"):
             # A resumed watch must also report deleted edges, which are no longer in the index.
             return super().candidates(request, scope)
@@ -120,23 +105,17 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         names = {edge.relationship for edge in (*edges.list_outgoing(vertex), *edges.into(vertex))}
         return sorted(name for name in names if scope.covers(name.split("/")[1]))
 
-    async def get_graph(
-        self, request: graph_pb2.GetGraphRequest, caller: Caller
-    ) -> graph_pb2.GetGraphResponse:
+    async def get_graph(self, request: graph_pb2.GetGraphRequest, caller: Caller) -> graph_pb2.GetGraphResponse:
         """Returns the subgraph around a vertex, optionally as of an earlier time."""
         can_view = self._replica.authorizer.build_visibility_predicate(caller)
         if not request.HasField("as_of_time"):
             return (await self._create_filtered_reader(request, can_view)).get_graph(request)
         time_ms, domain = parse_as_of_time_ms(request), self._vertex_domain(request.root)
-        domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
-            domain
-        )
+        domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(domain)
         state_view = await read_all_past_records(self._replica, domains, time_ms)
         freshness = compute_past_freshness(self._replica, state_view, time_ms)
         nodes = await self._apply_node_filter(request, domains, can_view)
-        reader = GraphReader(
-            state_view, load_declared_edges(state_view), freshness, can_view, nodes=nodes
-        )
+        reader = GraphReader(state_view, load_declared_edges(state_view), freshness, can_view, nodes=nodes)
         return reader.get_graph(request)
 
     async def get_grouped_graph(
@@ -161,12 +140,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     ) -> graph_pb2.GetGroupedGraphResponse:
         is_current = not request.HasField("as_of_time")
         list_request = domain_pb2.ListDomainsRequest(
-            view=domain_pb2.DOMAIN_VIEW_SUMMARY,
-            as_of_time=None if is_current else request.as_of_time,
+            view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=None if is_current else request.as_of_time
         )
-        domain_reader = await self._host.get(DomainSource).create_reader(
-            list_request, domains, caller
-        )
+        domain_reader = await self._host.get(DomainSource).create_reader(list_request, domains, caller)
         summaries, rollout = domain_reader.require_summaries("outline"), None
         if request.rollout and is_current:
             source = self._host.get(RolloutSource)
@@ -210,30 +186,18 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the subgraph around a vertex, followed by its changes."""
         create_reader = partial(
-            self._create_filtered_reader,
-            request,
-            self._replica.authorizer.build_visibility_predicate(caller),
+            self._create_filtered_reader, request, self._replica.authorizer.build_visibility_predicate(caller)
         )
-        async for response in GraphWatch(create_reader, self._change_marker, request).stream(
-            request.resume_token
-        ):
+        async for response in GraphWatch(create_reader, self._change_marker, request).stream(request.resume_token):
             yield response
 
-    async def get_impact(
-        self, request: graph_pb2.GetImpactRequest, caller: Caller
-    ) -> graph_pb2.GetImpactResponse:
+    async def get_impact(self, request: graph_pb2.GetImpactRequest, caller: Caller) -> graph_pb2.GetImpactResponse:
         """Returns the vertices that would be affected if a vertex failed."""
-        return self._create_reader(
-            self._replica.authorizer.build_visibility_predicate(caller)
-        ).get_impact(request)
+        return self._create_reader(self._replica.authorizer.build_visibility_predicate(caller)).get_impact(request)
 
-    async def find_paths(
-        self, request: graph_pb2.FindPathsRequest, caller: Caller
-    ) -> graph_pb2.FindPathsResponse:
+    async def find_paths(self, request: graph_pb2.FindPathsRequest, caller: Caller) -> graph_pb2.FindPathsResponse:
         """Returns paths between two vertices."""
-        return self._create_reader(
-            self._replica.authorizer.build_visibility_predicate(caller)
-        ).find_paths(request)
+        return self._create_reader(self._replica.authorizer.build_visibility_predicate(caller)).find_paths(request)
 
     async def _apply_node_filter(
         self, request: Any, domains: Iterable[str], can_view: DomainVisibility
@@ -242,19 +206,13 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             return None
         return await select_nodes(self._replica, request, [*filter(can_view, domains)])
 
-    async def _create_filtered_reader(
-        self, request: Any, can_view: DomainVisibility
-    ) -> GraphReader:
+    async def _create_filtered_reader(self, request: Any, can_view: DomainVisibility) -> GraphReader:
         nodes = await self._apply_node_filter(request, self._state.authority.records, can_view)
         return self._create_reader(can_view, nodes)
 
-    def _create_reader(
-        self, can_view: DomainVisibility, nodes: NodeSelection | None = None
-    ) -> GraphReader:
+    def _create_reader(self, can_view: DomainVisibility, nodes: NodeSelection | None = None) -> GraphReader:
         freshness = nodes.freshness if nodes else get_current_freshness(self._replica)
-        return GraphReader(
-            self._state, self._index.edges(), freshness, can_view, self._find_lagging_peers(), nodes
-        )
+        return GraphReader(self._state, self._index.edges(), freshness, can_view, self._find_lagging_peers(), nodes)
 
     def _vertex_domain(self, vertex: str) -> str:
         """Returns the domain that contains or last contained a vertex. For a domain vertex, returns that domain."""

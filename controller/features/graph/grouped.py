@@ -13,24 +13,11 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from google.protobuf.message import Message
 
-from controller.features.graph.health import (
-    TYPES_WITH_HEALTH,
-    UPLINK_HEALTH,
-    HealthCondition,
-    fill_health,
-)
+from controller.features.graph.health import TYPES_WITH_HEALTH, UPLINK_HEALTH, HealthCondition, fill_health
 from controller.features.graph.outline import Entry, Outline
 from controller.features.graph.reads import GraphReader
 from controller.fleet.state_view import set_time
-from controller.fleet.vertices import (
-    CONTROLLERS,
-    DOMAINS,
-    NODES,
-    Edge,
-    EdgeType,
-    make_vertex_name,
-    parse_vertex_id,
-)
+from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, Edge, EdgeType, make_vertex_name, parse_vertex_id
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.grouping import Grouping
 from controller.readmodel.row_groups import Rows
@@ -91,9 +78,7 @@ class GroupedGraph:
         self.topology = reader.topology
         self._reader, self._nodes, self._outline = reader, nodes, outline
         self._budget = PageBudget()
-        self.reply = graph_pb2.GetGroupedGraphResponse(
-            as_of_time=nodes.freshness.find_oldest_as_of_time(domains)
-        )
+        self.reply = graph_pb2.GetGroupedGraphResponse(as_of_time=nodes.freshness.find_oldest_as_of_time(domains))
         #: The vertices in `reply`, and the relays and groups that the outline hides.
         self.vertices: dict[str, graph_pb2.Vertex] = {}
         #: Maps each group, relay and controller to its upstream relay or controller.
@@ -108,9 +93,7 @@ class GroupedGraph:
             self._add_with_uplink(relay)
         self._add_groups(others)
         #: The declared edges with at least one endpoint in this graph.
-        self.declared = self.truncate(
-            self.topology.filter_visible(self._incident_edges(domains), TYPES_WITH_HEALTH)
-        )
+        self.declared = self.truncate(self.topology.filter_visible(self._incident_edges(domains), TYPES_WITH_HEALTH))
         for edge in self.declared:
             self._count_declared_edge(edge)
         for edge, conditions in self._edges.items():
@@ -137,9 +120,7 @@ class GroupedGraph:
         collection, _, rest = name.partition("/")
         if self._outline is None or collection not in (DOMAINS, GROUPS, NODES):
             return None
-        domain = (
-            self.topology.vertex_domain(name) if collection == NODES else rest.partition("/")[0]
-        )
+        domain = self.topology.vertex_domain(name) if collection == NODES else rest.partition("/")[0]
         entry = self._outline.find_entry(domain)
         return None if entry is None or entry.is_expanded else entry
 
@@ -195,9 +176,7 @@ class GroupedGraph:
         groups = self.truncate(self._count_groups(rows))
         relayed_domains = {group.domain for group, _, _ in groups if group.relay}
         for group, modes, failed_count in sorted(groups):
-            vertex = graph_pb2.Vertex(
-                name=group.name, kind=graph_pb2.VERTEX_KIND_GROUP, domain=group.domain
-            )
+            vertex = graph_pb2.Vertex(name=group.name, kind=graph_pb2.VERTEX_KIND_GROUP, domain=group.domain)
             nodes = vertex.group
             nodes.component_type = group.component_type
             nodes.node_count, nodes.failed_node_count = modes.total(), failed_count
@@ -205,16 +184,11 @@ class GroupedGraph:
             if since_ms is not None:
                 set_time(vertex.unreachable_since_time, since_ms)
             if since_ms is None or group.domain not in relayed_domains:
-                clauses = (
-                    grouping.condition(value or None)
-                    for grouping, value in zip(_GROUPINGS, group, strict=True)
-                )
+                clauses = (grouping.condition(value or None) for grouping, value in zip(_GROUPINGS, group, strict=True))
                 nodes.filter = " AND ".join((*clauses, "NOT kind = RELAY"))
             controller = self.topology.serving_controller(group.domain)[1]
             upstream = (
-                make_vertex_name(NODES, group.relay)
-                if group.relay
-                else make_vertex_name(CONTROLLERS, controller)
+                make_vertex_name(NODES, group.relay) if group.relay else make_vertex_name(CONTROLLERS, controller)
             )
             conditions: Counter[HealthCondition] = Counter()
             for mode, count in modes.items():
@@ -231,14 +205,10 @@ class GroupedGraph:
         codes.append(columns.column("health", rows) == node_pb2.RUNTIME_HEALTH_FAILED)
         shape = [int(column.max(initial=0)) + 1 for column in codes]
         keys, counts = np.unique(np.ravel_multi_index(tuple(codes), shape), return_counts=True)
-        cells = zip(
-            *(array.tolist() for array in (*np.unravel_index(keys, shape), counts)), strict=True
-        )
+        cells = zip(*(array.tolist() for array in (*np.unravel_index(keys, shape), counts)), strict=True)
         values = [columns.values[name].values for name in NodeGroupKey._fields]
         for group_codes, group_cells in groupby(cells, lambda cell: cell[: len(values)]):
-            group = NodeGroupKey(
-                *(dictionary[code] for dictionary, code in zip(values, group_codes, strict=True))
-            )
+            group = NodeGroupKey(*(dictionary[code] for dictionary, code in zip(values, group_codes, strict=True)))
             is_current = self._nodes.freshness.unreachable_since_ms(group.domain) is None
             modes, failed_count = Counter[int](), 0
             for *_, mode, has_failed, count in group_cells:
@@ -249,25 +219,17 @@ class GroupedGraph:
     def _incident_edges(self, domains: Sequence[str]) -> Iterator[Edge]:
         """Yields the user-declared edges that touch the given domains or the selected nodes."""
         declared_edges, columns = self.topology.declared, self._nodes.columns
-        ids = [
-            parse_vertex_id(name)
-            for name in declared_edges.vertices()
-            if name.startswith(f"{NODES}/")
-        ]
+        ids = [parse_vertex_id(name) for name in declared_edges.vertices() if name.startswith(f"{NODES}/")]
         rows = columns.ids.find_rows(ids).astype(np.int64)
         included_vertices = {make_vertex_name(DOMAINS, domain) for domain in domains}
         included_vertices.update(columns.subjects(rows[self._nodes.mask[rows]]))
         for vertex in sorted(included_vertices & declared_edges.vertices()):
             yield from declared_edges.list_outgoing(vertex)
-            yield from (
-                edge for edge in declared_edges.into(vertex) if edge.start not in included_vertices
-            )
+            yield from (edge for edge in declared_edges.into(vertex) if edge.start not in included_vertices)
 
     def _count_declared_edge(self, edge: Edge) -> None:
         """Counts a declared edge between the vertices that show its ends, unless it is inside a collapsed entry."""
-        start, end = (
-            self.find_visible(self.resolve_vertex(name)) for name in (edge.start, edge.end)
-        )
+        start, end = (self.find_visible(self.resolve_vertex(name)) for name in (edge.start, edge.end))
         if start != end or self._find_collapsed_entry(self.resolve_vertex(edge.start)) is None:
             self._count_edge(Edge(start, end, edge.type, relationship="any"), edge)
 
@@ -282,9 +244,7 @@ class GroupedGraph:
         setattr(message, "from", edge.start)
         message.declared = bool(edge.relationship)
         for health in sorted({condition.health for condition in conditions}):
-            count = sum(
-                count for condition, count in conditions.items() if condition.health is health
-            )
+            count = sum(count for condition, count in conditions.items() if condition.health is health)
             message.counts.add(state=graph_pb2.EdgeHealthState.Name(health), edge_count=count)
         if len(conditions) == 1:
             fill_health(message.health, *conditions)
@@ -292,11 +252,7 @@ class GroupedGraph:
             message.health.state = aggregate_health(message.counts)
             if times_ms := [condition.since_ms for condition in conditions if condition.since_ms]:
                 set_time(message.health.unreachable_since_time, min(times_ms))
-        if (
-            self._add_vertex(edge.start)
-            and self._add_vertex(edge.end)
-            and self.try_reserve(message)
-        ):
+        if self._add_vertex(edge.start) and self._add_vertex(edge.end) and self.try_reserve(message):
             self.reply.edges.append(message)
 
     def _add_vertex(self, name: str) -> bool:

@@ -21,12 +21,8 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     """Adds the impact of a failure of `vertex` to the graph's response."""
     if not graph.covers(vertex):
         return
-    group_sizes = Counter(
-        {name: message.group.node_count for name, message in graph.vertices.items()}
-    )
-    vertex_by_endpoint = {
-        end: graph.resolve_vertex(end) for edge in graph.declared for end in (edge.start, edge.end)
-    }
+    group_sizes = Counter({name: message.group.node_count for name, message in graph.vertices.items()})
+    vertex_by_endpoint = {end: graph.resolve_vertex(end) for edge in graph.declared for end in (edge.start, edge.end)}
     group_by_node = {end: group for end, group in vertex_by_endpoint.items() if group_sizes[group]}
     group_sizes.subtract(group_by_node.values())
     uplinks = graph.uplinks | {node: graph.uplinks[group] for node, group in group_by_node.items()}
@@ -42,18 +38,14 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     impacts: dict[tuple[str, EdgeType], graph_pb2.GroupedImpact] = {}
     for edge_type, dependent in dependents:
         name = graph.find_visible(graph.resolve_vertex(dependent.vertex))
-        empty_impact = graph_pb2.GroupedImpact(
-            vertex=name, edge_type=graph_pb2.EdgeType.Name(edge_type)
-        )
+        empty_impact = graph_pb2.GroupedImpact(vertex=name, edge_type=graph_pb2.EdgeType.Name(edge_type))
         impact = impacts.setdefault((name, edge_type), empty_impact)
         count = 1 if dependent.vertex.startswith(f"{NODES}/") else group_sizes[dependent.vertex]
         impact.node_count += count
         if dependent.lost:
             impact.lost_node_count += count
             bypasses = graph.topology.outgoing(dependent.vertex, (EdgeType.BYPASS,))
-            impact.bypass_node_count += count * any(
-                edge.end not in impacted_vertices for edge in bypasses
-            )
+            impact.bypass_node_count += count * any(edge.end not in impacted_vertices for edge in bypasses)
     sorted_impacts = sorted(impacts.values(), key=lambda entry: (-entry.node_count, entry.vertex))
     graph.reply.impacts.extend(graph.truncate(sorted_impacts))
 
@@ -77,11 +69,7 @@ def _propagate_failure(
 
     for type_ in DEPENDENCY_TYPES:
         dependents, is_truncated = find_affected(
-            failing_vertices,
-            partial(incoming, type_),
-            partial(outgoing, type_),
-            propagates_failure,
-            MAX_DEPTH,
+            failing_vertices, partial(incoming, type_), partial(outgoing, type_), propagates_failure, MAX_DEPTH
         )
         graph.reply.truncated |= is_truncated
         yield from ((type_, dependent) for dependent in dependents)

@@ -13,13 +13,7 @@ from typing import NamedTuple
 from controller.features.graph.topology import FleetTopology
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import declaring_domain
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    get_authority_table,
-    get_subject_domains,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, get_subject_domains, timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
 from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, parse_vertex_id
@@ -88,12 +82,9 @@ class EdgeEvaluator:
         if edge.relationship:
             if end := self.topology.ambiguous_end(edge):
                 return HealthCondition(
-                    HealthState.UNKNOWN,
-                    f"{end} is ambiguous: its ID is in use outside the relationship's domain",
+                    HealthState.UNKNOWN, f"{end} is ambiguous: its ID is in use outside the relationship's domain"
                 )
-            return worse_condition(
-                self._endpoint_condition(edge, edge.start), self._endpoint_condition(edge, edge.end)
-            )
+            return worse_condition(self._endpoint_condition(edge, edge.start), self._endpoint_condition(edge, edge.end))
         if edge.start.startswith(f"{CONTROLLERS}/"):
             return self.evaluate_session(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
         return self._uplink_condition(edge.start)
@@ -108,21 +99,15 @@ class EdgeEvaluator:
             if is_inherited and not get_subject_domains(
                 self.state_view, vertex
             ):  # The vertex may be in a sibling domain.
-                return HealthCondition(
-                    HealthState.UNKNOWN, f"{vertex} is unknown to this controller"
-                )
-            return HealthCondition(
-                HealthState.DOWN, f"{vertex} was deleted or is unknown to this controller"
-            )
+                return HealthCondition(HealthState.UNKNOWN, f"{vertex} is unknown to this controller")
+            return HealthCondition(HealthState.DOWN, f"{vertex} was deleted or is unknown to this controller")
         if not vertex.startswith(f"{NODES}/"):
             return self._build_unreachable_condition(vertex, parse_vertex_id(vertex)) or HEALTHY
         domain = self.topology.vertex_domain(vertex)
         phase = LIFECYCLE.read(self.state_view, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_SERVICE:
             return HealthCondition(HealthState.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
-        return self._build_unreachable_condition(vertex, domain) or self._build_node_condition(
-            vertex, domain
-        )
+        return self._build_unreachable_condition(vertex, domain) or self._build_node_condition(vertex, domain)
 
     def _build_node_condition(self, vertex: str, domain: str) -> HealthCondition:
         """Derives a node's condition from its connectivity and its last report.
@@ -157,11 +142,7 @@ class EdgeEvaluator:
         mode, since_ms = self._read_mode(node, domain)
         if mode is Mode.UNKNOWN:
             return HealthCondition(HealthState.UNKNOWN, f"{node} has never connected", since_ms)
-        return (
-            HEALTHY
-            if mode is Mode.LIVE
-            else HealthCondition(UPLINK_HEALTH[mode], f"{node} is {mode.name}")
-        )
+        return HEALTHY if mode is Mode.LIVE else HealthCondition(UPLINK_HEALTH[mode], f"{node} is {mode.name}")
 
     def find_session_hop(self, child: str, parent: str) -> Hop:
         """Returns the link between two controllers, directed away from this controller."""
@@ -178,9 +159,7 @@ class EdgeEvaluator:
         reporter, peer = hop.near, hop.far
         if reporter != local_controller:
             vertex = f"{CONTROLLERS}/{reporter}"
-            unreachable = self._build_unreachable_condition(
-                vertex, self.topology.vertex_domain(vertex)
-            )
+            unreachable = self._build_unreachable_condition(vertex, self.topology.vertex_domain(vertex))
             if unreachable is not None:
                 return unreachable
         if self.freshness.measure_replay(hop.domain) is not None:
@@ -189,13 +168,9 @@ class EdgeEvaluator:
         if (
             since_ms is not None
             and self.freshness.get_link_schedule(hop) is None
-            and not self.freshness.is_air_gapped(
-                self.topology.vertex_domain(f"{CONTROLLERS}/{peer}")
-            )
+            and not self.freshness.is_air_gapped(self.topology.vertex_domain(f"{CONTROLLERS}/{peer}"))
         ):
-            return HealthCondition(
-                HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms
-            )
+            return HealthCondition(HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms)
         if reporter == local_controller and peer in self.catching_up:
             return HealthCondition(HealthState.DEGRADED, f"sync with {peer} is lagging")
         if since_ms is not None:
@@ -217,9 +192,7 @@ class EdgeEvaluator:
             reason = "is waiting for its next scheduled sync"
         elif self.freshness.is_air_gapped(domain):
             reason = "is air-gapped"
-        return HealthCondition(
-            HealthState.UNKNOWN, f"the controller of {vertex} {reason}", since_ms
-        )
+        return HealthCondition(HealthState.UNKNOWN, f"the controller of {vertex} {reason}", since_ms)
 
     def _read_mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
         link = LINK_STATE.read(self.state_view, domain, vertex)
@@ -232,9 +205,7 @@ class EdgeEvaluator:
 def worse_condition(first: HealthCondition, second: HealthCondition) -> HealthCondition:
     """Returns the worse of two conditions. If both are unknown, the earlier `since_ms` is used."""
     if first.health is second.health is HealthState.UNKNOWN:
-        times = [
-            candidate.since_ms for candidate in (first, second) if candidate.since_ms is not None
-        ]
+        times = [candidate.since_ms for candidate in (first, second) if candidate.since_ms is not None]
         return HealthCondition(HealthState.UNKNOWN, first.reason, min(times, default=None))
     return max(first, second, key=lambda condition: _RANK[condition.health])
 

@@ -25,9 +25,7 @@ class _NodeSet:
     def __init__(self, snapshot: Snapshot, rows: Rows) -> None:
         self.by_row = np.zeros(len(snapshot.columns), np.bool_)
         self.by_row[rows] = True
-        self.by_domain = np.bincount(
-            snapshot.column("domain", rows), minlength=len(snapshot.columns.values["domain"])
-        )
+        self.by_domain = np.bincount(snapshot.column("domain", rows), minlength=len(snapshot.columns.values["domain"]))
 
 
 class NodeCounter:
@@ -39,15 +37,11 @@ class NodeCounter:
         rollout: The rows in each state of the request's rollout, if those are known.
     """
 
-    def __init__(
-        self, snapshot: Snapshot, matching: Rows | None, rollout: Mapping[str, Rows] | None
-    ) -> None:
+    def __init__(self, snapshot: Snapshot, matching: Rows | None, rollout: Mapping[str, Rows] | None) -> None:
         self._snapshot, self._columns = snapshot, snapshot.columns
         self._matching = None if matching is None else _NodeSet(snapshot, matching)
         self._rollout = (
-            None
-            if rollout is None
-            else {state: _NodeSet(snapshot, rows) for state, rows in rollout.items()}
+            None if rollout is None else {state: _NodeSet(snapshot, rows) for state, rows in rollout.items()}
         )
 
     def fill_domains(self, vertex: graph_pb2.Vertex, domains: Sequence[str]) -> None:
@@ -84,9 +78,7 @@ class NodeCounter:
             order = np.lexsort((-rows, urgencies, is_one_of(rows, list(revealed))))
             rows = rows[order[-MAX_MEMBERS:]]
         for name, row in sorted(zip(self._columns.subjects(rows), rows.tolist(), strict=True)):
-            member = group.group.members.add(
-                name=name, kind=graph_pb2.VERTEX_KIND_NODE, domain=group.domain
-            )
+            member = group.group.members.add(name=name, kind=graph_pb2.VERTEX_KIND_NODE, domain=group.domain)
             if group.HasField("unreachable_since_time"):
                 member.unreachable_since_time.CopyFrom(group.unreachable_since_time)
             self.fill_nodes(member, np.array([row]))
@@ -96,9 +88,7 @@ class NodeCounter:
         counts = np.bincount(self._snapshot.column(column, rows))
         return ((value, int(counts[value])) for value in counts.nonzero()[0].tolist())
 
-    def _fill_requested_counts(
-        self, vertex: graph_pb2.Vertex, select: Callable[[_NodeSet], Column]
-    ) -> None:
+    def _fill_requested_counts(self, vertex: graph_pb2.Vertex, select: Callable[[_NodeSet], Column]) -> None:
         if self._matching is not None:
             vertex.matching_node_count = int(select(self._matching).sum())
         if self._rollout is not None:

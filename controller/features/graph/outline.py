@@ -93,11 +93,7 @@ class Outline:
     """
 
     def __init__(
-        self,
-        root: str,
-        parents: Mapping[str, str],
-        statuses: Mapping[str, DomainStatus],
-        choices: OutlineChoices,
+        self, root: str, parents: Mapping[str, str], statuses: Mapping[str, DomainStatus], choices: OutlineChoices
     ) -> None:
         self.parents, self._statuses = parents, statuses
         self.children: dict[str, list[str]] = {}
@@ -142,8 +138,7 @@ class Outline:
                 candidates += (
                     entry
                     for entry in contents
-                    if not entry.is_group
-                    and (entry.status.is_exception or len(contents) <= MAX_FEW_SIBLINGS)
+                    if not entry.is_group and (entry.status.is_exception or len(contents) <= MAX_FEW_SIBLINGS)
                 )
 
     def _expand(self, root: str) -> Entry:
@@ -182,9 +177,7 @@ class Outline:
         by_status: dict[DomainStatus, list[str]] = {status: [] for status in DomainStatus}
         for child in children:
             by_status[self._statuses.get(child, DomainStatus.HEALTHY)].append(child)
-        exceptions = [
-            child for status in DomainStatus if status.is_exception for child in by_status[status]
-        ]
+        exceptions = [child for status in DomainStatus if status.is_exception for child in by_status[status]]
         entries = list(map(self._build_domain, [*exceptions[:MAX_EXCEPTIONS], *ungrouped]))
         for entry in entries:
             by_status[entry.status].remove(entry.domains[0])

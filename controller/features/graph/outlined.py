@@ -42,9 +42,7 @@ def check_outline(request: graph_pb2.GetGroupedGraphRequest) -> None:
         raise InvalidField("node_filter", "cannot be combined with an outline; use match_filter")
     for descriptor, names in request.outline.ListFields():
         if len(names) > MAX_NAMES:
-            raise InvalidField(
-                f"outline.{descriptor.name}", f"must have at most {MAX_NAMES} values"
-            )
+            raise InvalidField(f"outline.{descriptor.name}", f"must have at most {MAX_NAMES} values")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +62,7 @@ class OutlinedGraph:
         """Returns the outline of `domains`. Raises `InvalidWrite` if the request's `match_filter` is invalid."""
         counter, outline = self._create_counter(domains), self._choose_outline(domains)
         expanded = {domain for domain, entry in outline.listed.items() if entry.is_expanded}
-        graph = GroupedGraph(
-            self.reader, self.nodes, domains, outline, expanded | self._find_controlled_domains()
-        )
+        graph = GroupedGraph(self.reader, self.nodes, domains, outline, expanded | self._find_controlled_domains())
         add_impacts(graph, self.request.failing_vertex)
         self._add_hidden_controller_impacts(graph, outline)
         graph.reply.truncated |= outline.is_truncated
@@ -132,9 +128,7 @@ class OutlinedGraph:
     def _create_counter(self, domains: Sequence[str]) -> NodeCounter:
         snapshot = Snapshot.from_freshness(self.nodes.columns, self.nodes.freshness, domains)
         matches = compile_node_filter(self.request, "match_filter")
-        matching = (
-            np.flatnonzero(matches(snapshot, ALL_ROWS) & self.nodes.mask) if matches else None
-        )
+        matching = np.flatnonzero(matches(snapshot, ALL_ROWS) & self.nodes.mask) if matches else None
         return NodeCounter(snapshot, matching, self.rollout)
 
     def _describe_entry(self, entry: Entry, outline: Outline) -> graph_pb2.OutlineEntry | None:
@@ -174,11 +168,7 @@ class OutlinedGraph:
     def _fill_nodes(self, graph: GroupedGraph, counter: NodeCounter, domains: set[str]) -> None:
         """Adds counts to the relays and node groups of `domains`, and members to the expanded groups."""
         choices = self.request.outline
-        revealed = [
-            name
-            for name in choices.revealed
-            if name.startswith(f"{NODES}/") and self.nodes.has(name)
-        ]
+        revealed = [name for name in choices.revealed if name.startswith(f"{NODES}/") and self.nodes.has(name)]
         revealed_rows = self.nodes.columns.ids.find_rows([*map(parse_vertex_id, revealed)]).tolist()
         expanded = {*choices.expanded, *map(graph.resolve_vertex, revealed)}
         default_members_left = MAX_DEFAULT_MEMBERS
@@ -194,9 +184,7 @@ class OutlinedGraph:
             if not graph.try_reserve(vertex):
                 return
 
-    def _iter_rows_by_vertex(
-        self, graph: GroupedGraph, domains: set[str]
-    ) -> Iterator[tuple[str, Rows]]:
+    def _iter_rows_by_vertex(self, graph: GroupedGraph, domains: set[str]) -> Iterator[tuple[str, Rows]]:
         """Yields the name and the rows of each relay and node group in `domains`."""
         columns = self.nodes.columns
         relays, others = graph.find_rows(domains)

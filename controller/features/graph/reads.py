@@ -21,11 +21,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.connectivity import (
-    controller_mode,
-    get_current_node_mode,
-    unchanged_until_ms,
-)
+from controller.fleet.twin.connectivity import controller_mode, get_current_node_mode, unchanged_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.last_known import is_report_current
 from controller.fleet.vertices import (
@@ -120,9 +116,7 @@ class GraphReader:
         """Returns the subgraph for a watch, truncated to the vertices and edges closest to the root."""
         neighborhood, truncated = self._neighborhood(request, max_vertices)
         edges = [edge for layer in neighborhood.edges for edge in layer]
-        snapshot = GraphSnapshot(
-            {}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > max_edges)
-        )
+        snapshot = GraphSnapshot({}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > max_edges))
         for vertex, distance in zip(neighborhood.vertices, neighborhood.distances, strict=True):
             message = graph_pb2.Vertex(distance=distance)
             self.fill_vertex(message, vertex)
@@ -150,11 +144,7 @@ class GraphReader:
             return len(kinds) == len(VertexKind) or topology.vertex_kind(vertex) in kinds
 
         neighborhood = find_neighborhood(
-            root,
-            lambda current: topology.edges(current, types, direction),
-            depth,
-            is_included,
-            limit,
+            root, lambda current: topology.edges(current, types, direction), depth, is_included, limit
         )
         return neighborhood, neighborhood.truncated or topology.truncated
 
@@ -169,9 +159,7 @@ class GraphReader:
         impacts: list[tuple[EdgeType, AffectedVertex]] = []
         is_truncated = False
         for edge_type in types:
-            dependents, hit_limit = self._find_affected(
-                failing_vertices, edge_type, depth, MAX_VERTICES - len(impacts)
-            )
+            dependents, hit_limit = self._find_affected(failing_vertices, edge_type, depth, MAX_VERTICES - len(impacts))
             is_truncated = is_truncated or hit_limit
             impacts += [(edge_type, dependent) for dependent in dependents]
         impacted_vertices = {dependent.vertex for _, dependent in impacts} | failing_vertices
@@ -194,9 +182,7 @@ class GraphReader:
             )
         if end < len(impacts):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of_time(
-            reply, [request.vertex, *(dependent.vertex for _, dependent in page_impacts)]
-        )
+        self._fill_as_of_time(reply, [request.vertex, *(dependent.vertex for _, dependent in page_impacts)])
         return reply
 
     def find_paths(self, request: Any) -> graph_pb2.FindPathsResponse:
@@ -281,9 +267,7 @@ class GraphReader:
         report = ACTUAL_STATE.read(self._state_view, domain, vertex)
         if report is not None:
             message.runtime_health = report.runtime.health
-            until_ms = unchanged_until_ms(
-                LINK_STATE.read(self._state_view, domain, vertex), report_ms=0
-            )
+            until_ms = unchanged_until_ms(LINK_STATE.read(self._state_view, domain, vertex), report_ms=0)
             is_current = is_report_current(until_ms, domain, self._freshness)
             if message.runtime_health == node_pb2.RUNTIME_HEALTH_OK and not is_current:
                 message.runtime_health = node_pb2.RUNTIME_HEALTH_UNKNOWN
@@ -304,9 +288,7 @@ class GraphReader:
         """Sets `as_of_time` to the time of the least recently synced domain among the vertices."""
         topology = self.topology
         domains = {
-            parse_vertex_id(vertex)
-            if vertex.startswith(f"{DOMAINS}/")
-            else topology.vertex_domain(vertex)
+            parse_vertex_id(vertex) if vertex.startswith(f"{DOMAINS}/") else topology.vertex_domain(vertex)
             for vertex in vertices
         }
         oldest = self._freshness.find_oldest_as_of_time(domain for domain in domains if domain)
@@ -333,16 +315,12 @@ def _parse_limit(value: int, default: int, limit: int, field: str) -> int:
 
 
 def _parse_edge_types(
-    enum_values: Sequence[int],
-    default: tuple[EdgeType, ...],
-    allowed_types: Sequence[EdgeType] = tuple(EdgeType),
+    enum_values: Sequence[int], default: tuple[EdgeType, ...], allowed_types: Sequence[EdgeType] = tuple(EdgeType)
 ) -> tuple[EdgeType, ...]:
     for number in enum_values:
         if number not in set(allowed_types):
             names = ", ".join(f"EDGE_TYPE_{edge_type.name}" for edge_type in allowed_types)
-            raise InvalidField(
-                "edge_types", f"contains unsupported value {number}; expected one of {names}"
-            )
+            raise InvalidField("edge_types", f"contains unsupported value {number}; expected one of {names}")
     return tuple(sorted({EdgeType(number) for number in enum_values})) or default
 
 

@@ -22,9 +22,7 @@ def describe_sync_link(
     if not child or parent in ("", child):
         return None
     freshness, hop = evaluator.freshness, evaluator.find_session_hop(child, parent)
-    link = graph_pb2.SyncLink(
-        upstream_controller=parent, mode=record.sync.mode or authority_pb2.SYNC_MODE_CONTINUOUS
-    )
+    link = graph_pb2.SyncLink(upstream_controller=parent, mode=record.sync.mode or authority_pb2.SYNC_MODE_CONTINUOUS)
     if freshness.get_link_schedule(hop) is not None:
         # The child's configuration file can override the mode in its authority record.
         link.mode = authority_pb2.SYNC_MODE_PERIODIC

@@ -12,12 +12,7 @@ from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
 from controller.fleet.edges import DeclaredEdges, declaring_domain
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    get_authority_table,
-    get_subject_domains,
-)
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, get_subject_domains
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.node import LocatedNode, find_node
 from controller.fleet.vertices import (
@@ -35,11 +30,7 @@ from controller.fleet.vertices import (
 from federation.events.aspects import LINK_STATE, NODE_SPEC
 from souverix.v1 import node_pb2
 
-_KINDS = {
-    DOMAINS: VertexKind.DOMAIN,
-    CONTROLLERS: VertexKind.CONTROLLER,
-    TRUST_DOMAINS: VertexKind.TRUST_DOMAIN,
-}
+_KINDS = {DOMAINS: VertexKind.DOMAIN, CONTROLLERS: VertexKind.CONTROLLER, TRUST_DOMAINS: VertexKind.TRUST_DOMAIN}
 
 #: Maximum number of nodes per domain in a response. Nodes are included in ID order.
 MAX_NODES_READ = MAX_VERTICES
@@ -51,9 +42,7 @@ class FleetTopology:
     Nodes and declared edges in domains that the caller may not view are treated as nonexistent.
     """
 
-    def __init__(
-        self, state_view: StateView, declared_edges: DeclaredEdges, can_view: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, state_view: StateView, declared_edges: DeclaredEdges, can_view: Callable[[str], bool]) -> None:
         self._can_view = cache(can_view)
         self._state_view = state_view
         self._authority = get_authority_table(state_view)
@@ -78,9 +67,7 @@ class FleetTopology:
         if vertex not in self._nodes:
             located_node = find_node(self._state_view, vertex)
             self._nodes[vertex] = (
-                located_node
-                if located_node is not None and self._can_view(located_node.placement.domain)
-                else None
+                located_node if located_node is not None and self._can_view(located_node.placement.domain) else None
             )
         return self._nodes[vertex]
 
@@ -91,9 +78,7 @@ class FleetTopology:
             return self.node(vertex) is not None
         if collection == CONTROLLERS:
             return vertex_id in self._domains_by_controller
-        domain_exists = vertex_id in self._authority.records and is_known_domain(
-            self._state_view, vertex_id
-        )
+        domain_exists = vertex_id in self._authority.records and is_known_domain(self._state_view, vertex_id)
         if collection == TRUST_DOMAINS:
             return domain_exists and bool(self._authority.records[vertex_id].controller)
         return domain_exists
@@ -130,9 +115,7 @@ class FleetTopology:
 
     # Edges.
 
-    def edges(
-        self, vertex: str, types: Collection[EdgeType], direction: Direction
-    ) -> Iterator[Edge]:
+    def edges(self, vertex: str, types: Collection[EdgeType], direction: Direction) -> Iterator[Edge]:
         """Yields the edges of a vertex, always in the same order."""
         if direction is not Direction.IN:
             yield from self.outgoing(vertex, types)
@@ -159,9 +142,7 @@ class FleetTopology:
         yield from self.filter_visible(self.declared.into(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
-            domains = (
-                self._domains_by_controller.get(vertex_id, ()) if collection == CONTROLLERS else ()
-            )
+            domains = self._domains_by_controller.get(vertex_id, ()) if collection == CONTROLLERS else ()
             for domain in sorted(domains) or [self.vertex_domain(vertex)]:
                 if domain:
                     yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.CONTAINS)
@@ -176,9 +157,7 @@ class FleetTopology:
         return (
             edge
             for edge in edges
-            if edge.type in types
-            and self._can_view(declaring_domain(edge))
-            and not self.ambiguous_end(edge)
+            if edge.type in types and self._can_view(declaring_domain(edge)) and not self.ambiguous_end(edge)
         )
 
     def ambiguous_end(self, edge: Edge) -> str:
@@ -190,9 +169,7 @@ class FleetTopology:
         edge_domain = declaring_domain(edge)
         for end in (edge.start, edge.end):
             domains = get_subject_domains(self._state_view, end)
-            if domains and not any(
-                self._authority.is_within(domain, edge_domain) for domain in domains
-            ):
+            if domains and not any(self._authority.is_within(domain, edge_domain) for domain in domains):
                 return end
         return ""
 
@@ -209,9 +186,7 @@ class FleetTopology:
         """Yields up to `MAX_NODES_READ` of a domain's nodes, sorted by ID."""
         if not self._can_view(domain):
             return
-        subjects = nsmallest(
-            MAX_NODES_READ + 1, committed_state(self._state_view).iter_subjects(domain, NODES)
-        )
+        subjects = nsmallest(MAX_NODES_READ + 1, committed_state(self._state_view).iter_subjects(domain, NODES))
         if len(subjects) > MAX_NODES_READ:
             self.truncated = True
             subjects.pop()
@@ -221,17 +196,11 @@ class FleetTopology:
                 yield located_node
 
     def _get_child_domains(self, domain: str) -> list[str]:
-        return sorted(
-            child
-            for child in self._children.get(domain, ())
-            if is_known_domain(self._state_view, child)
-        )
+        return sorted(child for child in self._children.get(domain, ()) if is_known_domain(self._state_view, child))
 
     def last_relay(self, located_node: LocatedNode) -> str:
         """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""
-        link = LINK_STATE.read(
-            self._state_view, located_node.placement.domain, located_node.subject
-        )
+        link = LINK_STATE.read(self._state_view, located_node.placement.domain, located_node.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
@@ -296,11 +265,7 @@ class FleetTopology:
             return self.serving_controller(vertex_id)[0]
         if collection == TRUST_DOMAINS:
             record = self._authority.records.get(vertex_id)
-            return (
-                self.serving_controller(record.parent)[0]
-                if record is not None and record.parent
-                else ""
-            )
+            return self.serving_controller(record.parent)[0] if record is not None and record.parent else ""
         return ""
 
     def _incoming_trust_edges(self, vertex: str, domain: str) -> Iterator[Edge]:
@@ -339,9 +304,6 @@ class FleetTopology:
             if record is not None and record.controller:
                 failing_vertices.add(make_vertex_name(CONTROLLERS, record.controller))
         for end in self.declared.ends():
-            if (
-                end.startswith(f"{NODES}/")
-                and make_vertex_name(DOMAINS, self.vertex_domain(end)) in failing_vertices
-            ):
+            if end.startswith(f"{NODES}/") and make_vertex_name(DOMAINS, self.vertex_domain(end)) in failing_vertices:
                 failing_vertices.add(end)
         return failing_vertices

@@ -98,9 +98,7 @@ def paths_between(
     Shorter paths come first. Paths of equal length are in the order in which `get_edges` returns their edges.
     """
     paths: list[tuple[Edge, ...]] = []
-    queue: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque(
-        [(start, (), frozenset((start,)))]
-    )
+    queue: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque([(start, (), frozenset((start,)))])
     step_count = 0
     while queue:
         vertex, path, visited = queue.popleft()
@@ -181,16 +179,10 @@ def find_affected(
         affected_vertices.extend(layer)
         if not layer:
             break
-    working_edge_counts = _count_working_edges(
-        failing_vertices, affected_vertices, outgoing, propagates
-    )
+    working_edge_counts = _count_working_edges(failing_vertices, affected_vertices, outgoing, propagates)
     results = [
         AffectedVertex(
-            name,
-            distances[name],
-            predecessors[name],
-            working_edge_counts[name] == 0,
-            working_edge_counts[name],
+            name, distances[name], predecessors[name], working_edge_counts[name] == 0, working_edge_counts[name]
         )
         for name in affected_vertices
     ]
@@ -215,10 +207,6 @@ def _count_working_edges(
     for vertex in lost_vertices:
         for start in dependents.get(vertex, ()):
             working_edge_counts[start] -= 1
-            if (
-                working_edge_counts[start] == 0
-                and start not in failing_vertices
-                and propagates(start)
-            ):
+            if working_edge_counts[start] == 0 and start not in failing_vertices and propagates(start):
                 lost_vertices.append(start)
     return working_edge_counts

@@ -34,10 +34,7 @@ class GraphWatch:
     """A single graph watch stream. `change_marker` returns a new value after any change."""
 
     def __init__(
-        self,
-        create_reader: Callable[[], Awaitable[GraphReader]],
-        change_marker: Callable[[], Hashable],
-        request: Any,
+        self, create_reader: Callable[[], Awaitable[GraphReader]], change_marker: Callable[[], Hashable], request: Any
     ) -> None:
         self._create_reader = create_reader
         self._change_marker = change_marker
@@ -70,9 +67,7 @@ class GraphWatch:
                 yield self._bookmark(snapshot)
 
     async def _snapshot(self) -> GraphSnapshot:
-        return (await self._create_reader()).snapshot(
-            self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES
-        )
+        return (await self._create_reader()).snapshot(self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES)
 
     def _bookmark(self, snapshot: GraphSnapshot) -> graph_pb2.WatchGraphResponse:
         response = graph_pb2.WatchGraphResponse(bookmark=snapshot.bookmark)
@@ -80,9 +75,7 @@ class GraphWatch:
         return response
 
 
-def _diff_snapshots(
-    before: GraphSnapshot, after: GraphSnapshot
-) -> Iterator[graph_pb2.WatchGraphResponse]:
+def _diff_snapshots(before: GraphSnapshot, after: GraphSnapshot) -> Iterator[graph_pb2.WatchGraphResponse]:
     """Yields the differences between two snapshots. Edges are removed before their vertices, and added after them."""
     for edge, edge_message in before.edges.items():
         if edge not in after.edges:

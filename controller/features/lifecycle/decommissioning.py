@@ -13,11 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from google.protobuf.message import Message
 
-from controller.fleet.commands.decommission_steps import (
-    NODE_STEPS,
-    build_step_command,
-    extract_evidence,
-)
+from controller.fleet.commands.decommission_steps import NODE_STEPS, build_step_command, extract_evidence
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_command_subject, get_delivery
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms, next_step
@@ -95,20 +91,13 @@ class DecommissionReconciler(Reconciler[str]):
         if step != _REVOKE_CERTIFICATES_STEP or self.replica.credentials is None:
             return _DecommissionAction(key, None, step, {})
         now_ms = self.replica.steady_clock.now_ms()
-        revocation_key, spec = build_node_revocation(
-            state_view, *key[:2], "the node is decommissioned", now_ms
-        )
+        revocation_key, spec = build_node_revocation(state_view, *key[:2], "the node is decommissioned", now_ms)
         # Only the issuing domain's controller or an upstream controller can revoke the certificates.
-        can_revoke = self.state.authority.is_within(
-            revocation_key.domain, self.replica.config.controller.domain
-        )
+        can_revoke = self.state.authority.is_within(revocation_key.domain, self.replica.config.controller.domain)
         if not can_revoke or not self.replica.revocations.has_capacity(*revocation_key[:2]):
             return None
         return _DecommissionAction(
-            key,
-            (revocation_key, spec),
-            step,
-            {"revocation": get_resource_name(*revocation_key[:2])},
+            key, (revocation_key, spec), step, {"revocation": get_resource_name(*revocation_key[:2])}
         )
 
     def _plan_node_step(
@@ -116,12 +105,8 @@ class DecommissionReconciler(Reconciler[str]):
     ) -> _DecommissionAction | None:
         """Plans a step that runs on the node: sends its command, or completes it once the command has succeeded."""
         node = key.subject.partition("/")[2]
-        start_ms = decommission_start_ms(
-            self.replica.histories.get_transitions(key.subject, LIFECYCLE)
-        )
-        command = build_step_command(
-            node, step, start_ms, self.controller_id, self.replica.steady_clock.now_ms()
-        )
+        start_ms = decommission_start_ms(self.replica.histories.get_transitions(key.subject, LIFECYCLE))
+        command = build_step_command(node, step, start_ms, self.controller_id, self.replica.steady_clock.now_ms())
         command_key = Key(key.domain, get_command_subject(command.command_id), COMMAND)
         if state_view.winner(command_key) is None:
             return _DecommissionAction(key, (command_key, command), None, {})
@@ -146,14 +131,10 @@ class DecommissionReconciler(Reconciler[str]):
             details=action.evidence,
         )
         reason = ", ".join(f"{name} {value}" for name, value in action.evidence.items())
-        confirm = TransitionRequest(
-            LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, reason, step=action.step
-        )
+        confirm = TransitionRequest(LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, reason, step=action.step)
         self._transition(proposal, action.lifecycle, confirm)
         if next_step(action.lifecycle.read(proposal)) is None:
-            retire = TransitionRequest(
-                LifecycleTrigger.RETIRE, "all decommissioning steps are complete"
-            )
+            retire = TransitionRequest(LifecycleTrigger.RETIRE, "all decommissioning steps are complete")
             self._transition(proposal, action.lifecycle, retire)
         self.audit(proposal, action.lifecycle.domain, record)
 

@@ -60,11 +60,7 @@ class MaintenanceExpiry(Reconciler[Key]):
         if lifecycle is None or not lifecycle.HasField("expire_time"):
             return None
         remaining_ms = lifecycle.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
-        return (
-            min(remaining_ms / 1000, MAX_WAIT_S)
-            if remaining_ms > 0
-            else partial(self._end_maintenance, key=key)
-        )
+        return min(remaining_ms / 1000, MAX_WAIT_S) if remaining_ms > 0 else partial(self._end_maintenance, key=key)
 
     def _end_maintenance(self, proposal: Proposal, key: Key) -> None:
         new_state = end_expired_maintenance(self._read_lifecycle(proposal, key), proposal.wall_ms)
@@ -76,16 +72,12 @@ class MaintenanceExpiry(Reconciler[Key]):
             )
             self.audit(proposal, key.domain, record)
 
-    def _read_lifecycle(
-        self, state_view: StateView, key: Key
-    ) -> lifecycle_pb2.LifecycleState | None:
+    def _read_lifecycle(self, state_view: StateView, key: Key) -> lifecycle_pb2.LifecycleState | None:
         """Returns a node's lifecycle state.
 
         Returns None if the node was deleted or moved, or if this controller is not its master-of-record.
         """
-        placement = (
-            find_node_placement(state_view, key.subject) if self.has_authority(key.domain) else None
-        )
+        placement = find_node_placement(state_view, key.subject) if self.has_authority(key.domain) else None
         if placement is None or placement.domain != key.domain or not exists(state_view, *key[:2]):
             return None
         lifecycle: lifecycle_pb2.LifecycleState | None = key.read(state_view)

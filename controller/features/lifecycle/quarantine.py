@@ -17,12 +17,7 @@ import numpy.typing as npt
 
 from controller.fleet.domain_rules import get_effective_quarantine_rules
 from controller.fleet.lifecycle.evidence import CURRENT_REPORT_MODES, read_lifecycle_evidence
-from controller.fleet.lifecycle.quarantine import (
-    SERVING_STAGES,
-    Breach,
-    grace_period_s,
-    quarantine_for_breach,
-)
+from controller.fleet.lifecycle.quarantine import SERVING_STAGES, Breach, grace_period_s, quarantine_for_breach
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.state_view import StateView, find_conflicted_aspects
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -54,9 +49,7 @@ class RuleBreaches:
     def __init__(self) -> None:
         self._since_s = {breach: np.empty(0) for breach in Breach}
 
-    def find_overdue(
-        self, columns: NodeColumns, rules: RulesByDomain, now_s: float
-    ) -> Iterator[tuple[str, Breach]]:
+    def find_overdue(self, columns: NodeColumns, rules: RulesByDomain, now_s: float) -> Iterator[tuple[str, Breach]]:
         """Updates the timers, and yields the subject and breach of each node whose grace period has expired."""
         is_serving = columns.column("present") & (
             np.isin(columns.column("recorded_phase"), [stage.phase for stage in SERVING_STAGES])
@@ -65,8 +58,7 @@ class RuleBreaches:
         score_limit = _rule_values_by_row(columns, rules, lambda rule: rule.drift_score or math.inf)
         in_breach = {
             Breach.DRIFT_TOO_HIGH: is_serving & (columns.column("drift_score") >= score_limit),
-            Breach.HEALTH_FAILED: is_serving
-            & (columns.column("health") == node_pb2.RUNTIME_HEALTH_FAILED),
+            Breach.HEALTH_FAILED: is_serving & (columns.column("health") == node_pb2.RUNTIME_HEALTH_FAILED),
         }
         for breach, mask in in_breach.items():
             since_s = np.full(len(mask), math.inf)
@@ -127,18 +119,14 @@ class QuarantineReconciler(Reconciler[str]):
         """Queues the nodes that have violated a quarantine rule for longer than its grace period."""
         if self._rules is None:
             domains = filter(self.has_authority, self.state.authority.records)
-            domain_rules = (
-                (domain, get_effective_quarantine_rules(self.state, domain)) for domain in domains
-            )
+            domain_rules = ((domain, get_effective_quarantine_rules(self.state, domain)) for domain in domains)
             self._rules = {domain: rules for domain, rules in domain_rules if rules is not None}
         if not self._rules:
             # Breaches are not tracked while there are no rules, so discard the timers.
             self._breaches = RuleBreaches()
             return
         columns = self.replica.nodes.columns
-        self._overdue_breaches = dict(
-            self._breaches.find_overdue(columns, self._rules, time.monotonic())
-        )
+        self._overdue_breaches = dict(self._breaches.find_overdue(columns, self._rules, time.monotonic()))
         for subject in self._overdue_breaches:
             self.queue.add(subject)
 
@@ -158,9 +146,7 @@ class QuarantineReconciler(Reconciler[str]):
         )
         self.audit(proposal, key.domain, record)
 
-    def _plan_quarantine(
-        self, state_view: StateView, subject: str
-    ) -> tuple[Key, TransitionRequest] | None:
+    def _plan_quarantine(self, state_view: StateView, subject: str) -> tuple[Key, TransitionRequest] | None:
         """Returns a node's lifecycle key and quarantine transition, or None if it should not be quarantined."""
         location, breach = find_node(state_view, subject), self._overdue_breaches.get(subject)
         if location is None or breach is None or not self.has_authority(location.placement.domain):
@@ -171,11 +157,7 @@ class QuarantineReconciler(Reconciler[str]):
         evidence = read_lifecycle_evidence(
             state_view, key.domain, subject, self.replica.histories.get_transitions, now_ms
         )
-        if (
-            rules is None
-            or evidence is None
-            or find_conflicted_aspects(state_view, [(key, state_view.siblings(key))])
-        ):
+        if rules is None or evidence is None or find_conflicted_aspects(state_view, [(key, state_view.siblings(key))]):
             return None
         score = DriftAnalyzer(state_view, now_ms).compute_drift(location).score
         request = quarantine_for_breach(evidence, rules, breach, score)

@@ -23,13 +23,7 @@ from controller.fleet.lifecycle.evidence import (
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.node_flags import MAY_TRANSITION, list_flagged
-from controller.fleet.state_view import (
-    StateView,
-    arrived_ms,
-    exists,
-    find_conflicted_aspects,
-    find_node_placement,
-)
+from controller.fleet.state_view import StateView, arrived_ms, exists, find_conflicted_aspects, find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -63,9 +57,7 @@ class LifecycleReconciler(Reconciler[str]):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         self._default_automation = replica.config.lifecycle
-        self._domain_automation = {
-            override.domain: override for override in self._default_automation.domains
-        }
+        self._domain_automation = {override.domain: override for override in self._default_automation.domains}
         self._domains: frozenset[str] = frozenset()
         self._timers: dict[str, _TransitionTimer] = {}
 
@@ -83,9 +75,7 @@ class LifecycleReconciler(Reconciler[str]):
         self.queue.add_all(
             subject
             for domain, subject, _ in applied.select_keys(*TRIGGER_ASPECTS)
-            if domain in self._domains
-            and subject.startswith("nodes/")
-            and self._needs_evaluation(domain, subject)
+            if domain in self._domains and subject.startswith("nodes/") and self._needs_evaluation(domain, subject)
         )
 
     def _needs_evaluation(self, domain: str, subject: str) -> bool:
@@ -116,11 +106,7 @@ class LifecycleReconciler(Reconciler[str]):
     async def reconcile(self, key: str) -> ReconcileResult:
         """Applies a node's due lifecycle transitions, or returns the seconds until the next check."""
         transitions = self._due_transitions(StateScan(self.state), key)
-        return (
-            partial(self._apply_transitions, subject=key)
-            if isinstance(transitions, list)
-            else transitions
-        )
+        return partial(self._apply_transitions, subject=key) if isinstance(transitions, list) else transitions
 
     def _apply_transitions(self, proposal: Proposal, subject: str) -> None:
         transitions = self._due_transitions(proposal, subject)
@@ -133,17 +119,11 @@ class LifecycleReconciler(Reconciler[str]):
             new_state = apply_transition(key.read(proposal), attributed_request, proposal.wall_ms)
             proposal.write(*key, new_state, principal=self.principal)
 
-    def _due_transitions(
-        self, state_view: StateView, subject: str
-    ) -> list[TransitionRequest] | float | None:
+    def _due_transitions(self, state_view: StateView, subject: str) -> list[TransitionRequest] | float | None:
         """Returns the transitions that are due now, the seconds until the next check, or None if nothing is pending."""
         domain = self._find_managed_domain(state_view, subject)
         history, now_ms = self.replica.histories.get_transitions, wall_clock_ms()
-        evidence = (
-            read_lifecycle_evidence(state_view, domain, subject, history, now_ms)
-            if domain
-            else None
-        )
+        evidence = read_lifecycle_evidence(state_view, domain, subject, history, now_ms) if domain else None
         if domain is None or evidence is None:
             self._timers.pop(subject, None)
             return None
@@ -159,11 +139,7 @@ class LifecycleReconciler(Reconciler[str]):
             since_s = _evidence_arrival_s(state_view, domain, subject)
             timer = self._timers[subject] = _TransitionTimer(pending.transition, since_s)
         remaining_s = timer.since_s + pending.after_s - time.monotonic()
-        return (
-            remaining_s
-            if remaining_s > 0
-            else [TransitionRequest(pending.transition, pending.reason)]
-        )
+        return remaining_s if remaining_s > 0 else [TransitionRequest(pending.transition, pending.reason)]
 
     def _find_managed_domain(self, state_view: StateView, subject: str) -> str | None:
         """Returns the node's domain if this controller may change the node's lifecycle, and otherwise None.
@@ -176,20 +152,12 @@ class LifecycleReconciler(Reconciler[str]):
         if not exists(state_view, placement.domain, subject):
             return None
         key = Key(placement.domain, subject, LIFECYCLE)
-        return (
-            None
-            if find_conflicted_aspects(state_view, [(key, state_view.siblings(key))])
-            else placement.domain
-        )
+        return None if find_conflicted_aspects(state_view, [(key, state_view.siblings(key))]) else placement.domain
 
 
 def _evidence_arrival_s(state_view: StateView, domain: str, subject: str) -> float:
     """Returns when a node's latest link state and report had both arrived at this controller, in monotonic seconds."""
     keys = [Key(domain, subject, aspect) for aspect in (LINK_STATE, ACTUAL_STATE)]
     wall_ms = wall_clock_ms()
-    arrivals_ms = [
-        arrived_ms(state_view, key, winner) or wall_ms
-        for key in keys
-        if (winner := state_view.winner(key))
-    ]
+    arrivals_ms = [arrived_ms(state_view, key, winner) or wall_ms for key in keys if (winner := state_view.winner(key))]
     return time.monotonic() - max(0, wall_ms - max(arrivals_ms, default=wall_ms)) / 1000

@@ -9,6 +9,4 @@ from controller.rpc.host import Host
 def install(host: Host) -> None:
     """Starts periodic gauge collection if metrics are enabled."""
     if host.replica.telemetry.is_on:
-        host.run_always(
-            GaugeCollector(host.replica, host.links, host.node_links.links, host.gauge_readers)
-        )
+        host.run_always(GaugeCollector(host.replica, host.links, host.node_links.links, host.gauge_readers))

@@ -51,11 +51,7 @@ class GaugeCollector:
     """Collects all gauges of a replica. Values are updated only while `run` is active."""
 
     def __init__(
-        self,
-        replica: Replica,
-        links: Links,
-        node_links: Sized,
-        readers: Sequence[Callable[[], Iterable[GaugeValue]]],
+        self, replica: Replica, links: Links, node_links: Sized, readers: Sequence[Callable[[], Iterable[GaugeValue]]]
     ) -> None:
         """Registers the gauges. `readers` are callbacks that return the gauge values of other features."""
         self._readers = readers
@@ -93,10 +89,7 @@ class GaugeCollector:
         yield catalogue.STREAMS, len(state.streams)
         yield catalogue.NODE_LINKS, len(self._node_links)
         yield catalogue.NODES_PENDING, self._replica.nodes.freshness().pending
-        yield (
-            catalogue.CONFLICTS_OPEN,
-            sum(key.domain not in retired_domains for key in state.conflicts.open_keys),
-        )
+        yield (catalogue.CONFLICTS_OPEN, sum(key.domain not in retired_domains for key in state.conflicts.open_keys))
         if (lag_s := LOOP_MONITOR.max_lag_s) is not None:
             yield catalogue.LOOP_LAG, lag_s
         yield catalogue.MEMORY, _resident_bytes()

@@ -20,6 +20,4 @@ def install(host: Host) -> None:
     host.run_on_leader(MoveResponder(replica, host.issuer, host.node_links.link_manager.gauges))
     host.run_always(SuccessorSwitch(replica, host.issuer, host.blobs))
     past_moves = read_moves(host.config.controller.data_dir)
-    host.signals.provide(
-        FormerDomain, lambda: [FormerDomain(move.source) for move in past_moves[-1:]]
-    )
+    host.signals.provide(FormerDomain, lambda: [FormerDomain(move.source) for move in past_moves[-1:]])

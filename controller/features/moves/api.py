@@ -17,11 +17,7 @@ from controller.features.moves.blockers import (
     format_stranded_nodes,
     is_placed_in,
 )
-from controller.features.moves.effects import (
-    NodeChange,
-    NodeChangePreview,
-    describe_effects,
-)
+from controller.features.moves.effects import NodeChange, NodeChangePreview, describe_effects
 from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import build_move_message, find_unmigrated_nodes
 from controller.fleet.domain_rules import find_approval_domain
@@ -52,9 +48,7 @@ _INTERMITTENT_SYNC_MODES = (authority_pb2.SYNC_MODE_PERIODIC, authority_pb2.SYNC
 class MoveService(ServicePart):
     """Implements the MoveService RPCs."""
 
-    async def start_move(
-        self, request: move_pb2.StartMoveRequest, caller: Caller
-    ) -> move_pb2.StartMoveResponse:
+    async def start_move(self, request: move_pb2.StartMoveRequest, caller: Caller) -> move_pb2.StartMoveResponse:
         """Starts a move, or returns it if it was already started. Raises `WrongState`, listing all blockers."""
         move = DomainMove(
             source=check_id(request.domain, "domain"),
@@ -67,10 +61,7 @@ class MoveService(ServicePart):
         check_id(get_controller_id_for_domain(move.successor), "successor")
         check_text(request.reason, "reason")
         previous_move = self._find_latest_move(move.source, caller)
-        is_retry = previous_move and (previous_move.parent, previous_move.successor) == (
-            move.parent,
-            move.successor,
-        )
+        is_retry = previous_move and (previous_move.parent, previous_move.successor) == (move.parent, move.successor)
         if previous_move and is_retry and self._has_effect(previous_move):
             self._require_admin(request, caller, previous_move.ancestor)
             return move_pb2.StartMoveResponse(move=build_move_message(self._state, previous_move))
@@ -81,9 +72,7 @@ class MoveService(ServicePart):
         nodes = await scan_nodes(
             state,
             source,
-            lambda scan, subjects: [
-                subject for subject in subjects if is_placed_in(scan, source, subject)
-            ],
+            lambda scan, subjects: [subject for subject in subjects if is_placed_in(scan, source, subject)],
         )
         changes = await scan_nodes(state, source, NodeChangePreview(state, move).find_changes)
         stranded_nodes: list[str] = []
@@ -94,9 +83,7 @@ class MoveService(ServicePart):
 
         def decide(context: WriteContext) -> None:
             self._check_ids(move)
-            if problems := list(
-                self._find_blockers(move, changes, stranded_nodes, context.proposal.wall_ms)
-            ):
+            if problems := list(self._find_blockers(move, changes, stranded_nodes, context.proposal.wall_ms)):
                 raise WrongState(f"cannot move {source}: {'; '.join(problems)}", domain=source)
             if self._replica.credentials is not None:
                 move.authority = to_der(published_cas(state, source)[0])
@@ -112,25 +99,19 @@ class MoveService(ServicePart):
         )
         return reply
 
-    async def get_move(
-        self, request: move_pb2.GetMoveRequest, caller: Caller
-    ) -> move_pb2.GetMoveResponse:
+    async def get_move(self, request: move_pb2.GetMoveRequest, caller: Caller) -> move_pb2.GetMoveResponse:
         """Returns a domain's most recent move. Raises `NotFound` if there is none."""
         move = self._require_move(request.domain, caller)
         message = build_move_message(self._state, move)
         if MovePhase(move.phase) == MovePhase.DONE:
             unmigrated_ids = await scan_nodes(
-                self._state,
-                move.successor,
-                lambda scan, subjects: find_unmigrated_nodes(scan, move, subjects),
+                self._state, move.successor, lambda scan, subjects: find_unmigrated_nodes(scan, move, subjects)
             )
             message.absent_node_count = len(unmigrated_ids)
             message.absent_nodes.extend(sorted(unmigrated_ids)[:MAX_LISTED_IDS])
         return move_pb2.GetMoveResponse(move=message)
 
-    async def cancel_move(
-        self, request: move_pb2.CancelMoveRequest, caller: Caller
-    ) -> move_pb2.CancelMoveResponse:
+    async def cancel_move(self, request: move_pb2.CancelMoveRequest, caller: Caller) -> move_pb2.CancelMoveResponse:
         """Cancels a domain move.
 
         Raises `WrongState` if the successor domain already exists, or if another controller is the coordinator.
@@ -143,9 +124,7 @@ class MoveService(ServicePart):
         reply: move_pb2.CancelMoveResponse = await self._update_move(request, caller, cancel)
         return reply
 
-    async def close_move(
-        self, request: move_pb2.CloseMoveRequest, caller: Caller
-    ) -> move_pb2.CloseMoveResponse:
+    async def close_move(self, request: move_pb2.CloseMoveRequest, caller: Caller) -> move_pb2.CloseMoveResponse:
         """Stops copying late writes from the moved domain's former upstream controllers.
 
         Raises `WrongState` if the move is not DONE, or if another controller is the coordinator.
@@ -164,9 +143,7 @@ class MoveService(ServicePart):
         reply: move_pb2.CloseMoveResponse = await self._update_move(request, caller, close)
         return reply
 
-    async def _update_move(
-        self, request: Any, caller: Caller, change: Callable[[Proposal, DomainMove], None]
-    ) -> Any:
+    async def _update_move(self, request: Any, caller: Caller, change: Callable[[Proposal, DomainMove], None]) -> Any:
         """Applies `change` to a move that this controller coordinates. Raises `NotFound` or `WrongState`."""
         move = self._require_move(request.domain, caller)
 
@@ -184,28 +161,17 @@ class MoveService(ServicePart):
 
         resource = f"domains/{move.source}"
         return await write(
-            self._replica,
-            request,
-            caller,
-            move.ancestor,
-            resource,
-            decide,
-            fill_reply,
-            needs_authority=False,
+            self._replica, request, caller, move.ancestor, resource, decide, fill_reply, needs_authority=False
         )
 
     def _has_effect(self, move: DomainMove) -> bool:
         """Returns whether a move is verified and not cancelled. A downstream controller's claim alone is unverified."""
-        is_verified = is_trusted_move(self._state, move) or self._state.authority.get_path(
-            move.successor
-        )
+        is_verified = is_trusted_move(self._state, move) or self._state.authority.get_path(move.successor)
         return bool(is_verified) and MovePhase(move.phase) != MovePhase.CANCELLED
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
         """Raises `AccessDenied` unless the caller administers the common ancestor of the old and new parents."""
-        self._replica.authorizer.require(
-            Role.DOMAIN_ADMIN, method_for_request(request), caller, ancestor
-        )
+        self._replica.authorizer.require(Role.DOMAIN_ADMIN, method_for_request(request), caller, ancestor)
 
     def _find_latest_move(self, domain: str, caller: Caller) -> DomainMove | None:
         """Returns the most recent move from or to a domain that is visible to the caller, or None.
@@ -224,9 +190,7 @@ class MoveService(ServicePart):
         ]
 
         def rank(move: DomainMove) -> tuple[bool, bool]:
-            is_authoritative = (
-                is_trusted_move(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
-            )
+            is_authoritative = is_trusted_move(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
             return is_authoritative and move.source == domain, MovePhase(move.phase) in OPEN_PHASES
 
         return max(reversed(candidates), key=rank, default=None)
@@ -243,10 +207,7 @@ class MoveService(ServicePart):
 
         Raises `NotFound` or `InvalidField` if the move is invalid.
         """
-        table, is_visible = (
-            self._state.authority,
-            self._replica.authorizer.build_visibility_predicate(caller),
-        )
+        table, is_visible = (self._state.authority, self._replica.authorizer.build_visibility_predicate(caller))
         for domain in (move.source, move.parent):
             if not (is_known_domain(self._state, domain) and is_visible(domain)):
                 raise NotFound(
@@ -260,9 +221,7 @@ class MoveService(ServicePart):
             problem = "must be a non-root domain with its own controller; to move individual nodes, set their placement"
             raise InvalidField("domain", problem)
         if not parent.controller or table.is_within(move.parent, move.source):
-            raise InvalidField(
-                "parent", "must have its own controller and be outside the domain being moved"
-            )
+            raise InvalidField("parent", "must have its own controller and be outside the domain being moved")
         if source.parent == move.parent:
             raise InvalidField("parent", f"must differ from the current parent of {move.source}")
         return common_ancestor(table, source.parent, move.parent)
@@ -274,14 +233,8 @@ class MoveService(ServicePart):
         source and the new parent still take part in only one of the two moves.
         """
         for other_move in get_known_moves(self._state):
-            shared_domains = {move.source, move.parent, move.successor} & {
-                other_move.source,
-                other_move.successor,
-            }
-            is_in_progress = (
-                MovePhase(other_move.phase) in OPEN_PHASES
-                and other_move.domain != other_move.parent
-            )
+            shared_domains = {move.source, move.parent, move.successor} & {other_move.source, other_move.successor}
+            is_in_progress = MovePhase(other_move.phase) in OPEN_PHASES and other_move.domain != other_move.parent
             is_conflicting = is_in_progress and (shared_domains or other_move.parent == move.source)
             if is_conflicting and is_trusted_move(self._state, other_move):
                 raise WrongState(
@@ -299,35 +252,21 @@ class MoveService(ServicePart):
         state, freshness = self._state, get_current_freshness(self._replica)
         for domain in (move.source, move.parent):
             if freshness.is_reachable(domain) is False:
-                yield (
-                    f"the controller of {domain} is not in sync with {move.coordinator} (wait for it to "
-                    "reconnect)"
-                )
+                yield (f"the controller of {domain} is not in sync with {move.coordinator} (wait for it to reconnect)")
         if state.authority.records[move.source].sync.mode in _INTERMITTENT_SYNC_MODES:
             yield f"{move.source} does not sync continuously (set its sync mode to continuous during the move)"
-        source_blockers = list(
-            find_move_blockers(state, move.source, move.ancestor, self._own_domain, now_ms)
-        )
+        source_blockers = list(find_move_blockers(state, move.source, move.ancestor, self._own_domain, now_ms))
         yield from source_blockers
         if stranded_nodes:
             yield format_stranded_nodes(stranded_nodes)
-        approval_domain = find_approval_domain(state, move.source) or find_approval_domain(
-            state, move.parent
-        )
-        if approval_domain and any(
-            change.field.endswith(("target_version", "updater")) for change in changes
-        ):
+        approval_domain = find_approval_domain(state, move.source) or find_approval_domain(state, move.parent)
+        if approval_domain and any(change.field.endswith(("target_version", "updater")) for change in changes):
             yield (
                 f"node versions would change, and {approval_domain} requires approval for version "
                 "changes (first declare the versions in the domain being moved)"
             )
         if self._replica.credentials is not None and not published_cas(state, move.source):
             yield (
-                f"{move.source} has no registered CA (add it with `souverixctl federation register-child "
-                "--ca-cert`)"
+                f"{move.source} has no registered CA (add it with `souverixctl federation register-child --ca-cert`)"
             )
-        yield from (
-            blocker
-            for blocker in find_rotation_blockers(state, move.parent)
-            if blocker not in source_blockers
-        )
+        yield from (blocker for blocker in find_rotation_blockers(state, move.parent) if blocker not in source_blockers)

@@ -16,12 +16,7 @@ from controller.fleet.rollouts.runs import runs_in
 from controller.fleet.state_view import StateView, exists, summarize_names
 from controller.fleet.trust import trust_on_path
 from controller.fleet.twin.domain import is_known_domain
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    COMMAND,
-    LIFECYCLE,
-    PLACEMENT,
-)
+from federation.events.aspects import ACTUAL_STATE, COMMAND, LIFECYCLE, PLACEMENT
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.moves import moves_in_domain, read_reply
 from federation.state.scan import StateScan
@@ -37,11 +32,7 @@ _REVOKED_STAGES = (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETI
 _ACTIVE_ROLLOUT_STATES = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_PAUSED)
 
 #: States in which a job has yet to reach some nodes.
-_PENDING_JOB_STATES = (
-    *_ACTIVE_ROLLOUT_STATES,
-    rollout_pb2.ROLLOUT_STATE_WAITING,
-    rollout_pb2.ROLLOUT_STATE_TAIL,
-)
+_PENDING_JOB_STATES = (*_ACTIVE_ROLLOUT_STATES, rollout_pb2.ROLLOUT_STATE_WAITING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
 
 def find_move_blockers(
@@ -57,9 +48,7 @@ def find_move_blockers(
         now_ms: The current time, in milliseconds since the epoch.
     """
     table = state.authority
-    if children := [
-        child for child in table.list_children(source) if is_known_domain(state, child)
-    ]:
+    if children := [child for child in table.list_children(source) if is_known_domain(state, child)]:
         yield (
             f"{source} has child domains {summarize_names(children, MAX_LISTED_IDS)} (move them first, or "
             "move their nodes elsewhere and delete them)"
@@ -85,10 +74,7 @@ def find_move_blockers(
             "cancel them)"
         )
     if rollouts := sorted(
-        {
-            *_find_unfinished_rollouts(state, source, ancestor),
-            *_find_updating_rollouts(state, source),
-        }
+        {*_find_unfinished_rollouts(state, source, ancestor), *_find_updating_rollouts(state, source)}
     ):
         yield (
             f"unfinished rollouts {summarize_names(rollouts, MAX_LISTED_IDS)} would be lost (wait for them, or "
@@ -122,9 +108,7 @@ def find_rotation_blockers(state: FederationState, domain: str) -> Iterator[str]
 def is_placed_in(state_view: StateView, domain: str, subject: str) -> bool:
     """Returns whether a node is placed in a domain and has not been deleted."""
     placement = PLACEMENT.read(state_view, domain, subject)
-    return (
-        placement is not None and placement.domain == domain and exists(state_view, domain, subject)
-    )
+    return placement is not None and placement.domain == domain and exists(state_view, domain, subject)
 
 
 def must_migrate(state_view: StateView, domain: str, subject: str) -> bool:
@@ -137,11 +121,7 @@ def find_stranded_nodes(state_view: StateView, domain: str, subjects: list[str])
     """Yields the IDs of the nodes whose agents cannot obtain a certificate from the successor domain."""
     for subject in subjects:
         report = ACTUAL_STATE.read(state_view, domain, subject)
-        if (
-            report is not None
-            and not report.follows_moves
-            and must_migrate(state_view, domain, subject)
-        ):
+        if report is not None and not report.follows_moves and must_migrate(state_view, domain, subject):
             yield subject.partition("/")[2]
 
 
@@ -157,13 +137,8 @@ def _find_unfinished_commands(state: FederationState, domain: str, now_ms: int) 
     for subject in state.table.commands.list_unfinished(domain):
         command = COMMAND.read(state, domain, subject)
         if command is not None and command.expire_time.ToMilliseconds() > now_ms:
-            keys = (
-                get_delivery_key(DeliveryTarget(domain, command.command_id, node))
-                for node in command.nodes
-            )
-            if any(
-                DeliveryState(get_delivery_state(state, key)) not in TERMINAL_STATES for key in keys
-            ):
+            keys = (get_delivery_key(DeliveryTarget(domain, command.command_id, node)) for node in command.nodes)
+            if any(DeliveryState(get_delivery_state(state, key)) not in TERMINAL_STATES for key in keys):
                 yield command.command_id
 
 
@@ -172,16 +147,10 @@ def _find_unfinished_rollouts(state: FederationState, source: str, ancestor: str
     for run in runs_in(state, source):
         record = run.key_in(run.owner).read(state)
         if not run.is_job:
-            is_unfinished = (
-                record is not None
-                and record.state in _ACTIVE_ROLLOUT_STATES
-                and not record.is_stable
-            )
+            is_unfinished = record is not None and record.state in _ACTIVE_ROLLOUT_STATES and not record.is_stable
         else:
             unfinished_states = (
-                _ACTIVE_ROLLOUT_STATES
-                if state.authority.is_within(ancestor, run.owner)
-                else _PENDING_JOB_STATES
+                _ACTIVE_ROLLOUT_STATES if state.authority.is_within(ancestor, run.owner) else _PENDING_JOB_STATES
             )
             is_unfinished = exists(state, run.owner, run.subject) and (
                 record is None or record.state in unfinished_states

@@ -44,9 +44,7 @@ def certify_successor(parent_ca: IssuingCa, move: DomainMove, now: datetime) -> 
     return [to_der(member) for member in (certificate, *parent_ca.intermediates)]
 
 
-def open_successor_ca(
-    source_ca: IssuingCa, credentials: Credentials, move: DomainMove, now: datetime
-) -> IssuingCa:
+def open_successor_ca(source_ca: IssuingCa, credentials: Credentials, move: DomainMove, now: datetime) -> IssuingCa:
     """Opens the successor's CA at the source, using the certificate chain that the new parent offered.
 
     Args:
@@ -79,9 +77,7 @@ def issue_controller_chain(
         now: The time of issue.
     """
     hosts = [
-        name
-        for name in get_dns_names(credentials.leaf)
-        if not is_permitted(name, [credentials.controller_name()])
+        name for name in get_dns_names(credentials.leaf) if not is_permitted(name, [credentials.controller_name()])
     ]
     servers = ServerNames(hosts, get_ip_addresses(credentials.leaf))
     leaf = ca.issue(key.public_key(), Kind.CONTROLLER, controller, now, servers=servers)

@@ -15,12 +15,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_SEALED
 from federation.state.applied import AppliedCommit
 from federation.writes import moves
-from federation.writes.move_copies import (
-    declarations_to_copy,
-    find_incomplete_nodes,
-    find_nodes_to_move,
-    move_nodes,
-)
+from federation.writes.move_copies import declarations_to_copy, find_incomplete_nodes, find_nodes_to_move, move_nodes
 from federation.writes.placement import is_fully_processed
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -47,9 +42,7 @@ class MoveCoordinator(Reconciler[int]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move or the membership changed, and otherwise those whose source has new events."""
-        if applied.authority_changed or applied.select_keys(
-            DOMAIN_MOVE, MOVE_REPLY, RETIREMENT, STREAM_SEALED
-        ):
+        if applied.authority_changed or applied.select_keys(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT, STREAM_SEALED):
             self.enqueue_initial()
         elif self._moves:
             domains = {stream.domain for stream in applied.streams}
@@ -57,9 +50,7 @@ class MoveCoordinator(Reconciler[int]):
             placed = {
                 key.domain
                 for key in applied.keys
-                if key.aspect == PLACEMENT
-                and (placement := key.read(self.state))
-                and placement.domain != key.domain
+                if key.aspect == PLACEMENT and (placement := key.read(self.state)) and placement.domain != key.domain
             }
             self.queue.add_all(
                 key
@@ -76,17 +67,11 @@ class MoveCoordinator(Reconciler[int]):
             return RETRY_S  # Peers may still return later steps, or the successor's retirement.
         if moves.is_moving_nodes(self.state, move):
             pending_nodes = await scan_nodes(
-                self.state,
-                move.source,
-                lambda scan, subjects: find_nodes_to_move(self.state, scan, move, subjects),
+                self.state, move.source, lambda scan, subjects: find_nodes_to_move(self.state, scan, move, subjects)
             )
             if pending_nodes:
                 can_move = is_fully_processed(self.state, move.source)
-                return (
-                    partial(self._move_nodes, move=move, pending_nodes=pending_nodes)
-                    if can_move
-                    else RETRY_S
-                )
+                return partial(self._move_nodes, move=move, pending_nodes=pending_nodes) if can_move else RETRY_S
         if not moves.has_pending_work(self.state, move):
             return None
         if moves.is_copying(self.state, move) and await scan_nodes(
@@ -95,15 +80,10 @@ class MoveCoordinator(Reconciler[int]):
             return RETRY_S
         return partial(self._advance, move=move)
 
-    def _move_nodes(
-        self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]
-    ) -> PendingWrite | None:
+    def _move_nodes(self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]) -> PendingWrite | None:
         """Copies a batch of nodes to the successor domain. Returns a follow-up write if nodes remain."""
         remaining = move_nodes(
-            proposal,
-            moves.reload_move(self.state, move),
-            pending_nodes,
-            get_assignment_after_reparenting,
+            proposal, moves.reload_move(self.state, move), pending_nodes, get_assignment_after_reparenting
         )
         return partial(self._move_nodes, move=move, pending_nodes=remaining) if remaining else None
 
@@ -114,9 +94,7 @@ class MoveCoordinator(Reconciler[int]):
             return  # The phase changed after the nodes were scanned.
         is_done = moves.MovePhase(move.phase) is moves.MovePhase.DONE
         late_writes = (
-            declarations_to_copy(self.state, current_move)
-            if is_done and moves.is_copying(self.state, move)
-            else []
+            declarations_to_copy(self.state, current_move) if is_done and moves.is_copying(self.state, move) else []
         )
         if late_writes:
             # The coordinator signs the copies, so this audit entry is the only record of the original writers.
@@ -124,10 +102,7 @@ class MoveCoordinator(Reconciler[int]):
             record = audit_pb2.AuditRecord(
                 action="move.late_writes_copied",
                 resource=f"domains/{move.successor}",
-                details={
-                    "source": move.source,
-                    "writers": summarize_names(writers, MAX_LISTED_IDS),
-                },
+                details={"source": move.source, "writers": summarize_names(writers, MAX_LISTED_IDS)},
             )
             self.audit(proposal, move.ancestor, record)
         if updated_move := moves.coordinate(proposal, move):
@@ -138,12 +113,7 @@ class MoveCoordinator(Reconciler[int]):
             )
             if is_done:
                 closed_writers = [
-                    writer
-                    for writer in current_move.open_writers
-                    if writer not in updated_move.open_writers
+                    writer for writer in current_move.open_writers if writer not in updated_move.open_writers
                 ]
-                record.action, record.details["writers"] = (
-                    "move.writers_ended",
-                    ", ".join(closed_writers),
-                )
+                record.action, record.details["writers"] = ("move.writers_ended", ", ".join(closed_writers))
             self.audit(proposal, move.ancestor, record)

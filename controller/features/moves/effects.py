@@ -54,10 +54,7 @@ class NodeChangePreview:
         self._source = move.source
         self._old_policies = get_policies_on_path(state, move.source)
         source_policies = [policy for policy in self._old_policies if policy.domain == move.source]
-        self._new_policies: list[PolicyAtRevision] = [
-            *get_policies_on_path(state, move.parent),
-            *source_policies,
-        ]
+        self._new_policies: list[PolicyAtRevision] = [*get_policies_on_path(state, move.parent), *source_policies]
 
     def find_changes(self, state_view: StateView, subjects: list[str]) -> Iterator[NodeChange]:
         """Yields the desired state fields that would change for the nodes in `subjects`."""
@@ -68,19 +65,12 @@ class NodeChangePreview:
                 effective_state(state_view, self._source, subject, policies).desired
                 for policies in (self._old_policies, self._new_policies)
             )
-            for field in dict.fromkeys(
-                (*list_declared_fields(old_state), *list_declared_fields(new_state))
-            ):
+            for field in dict.fromkeys((*list_declared_fields(old_state), *list_declared_fields(new_state))):
                 old_value, new_value = (
-                    getattr(field.containing_message(desired), field.name)
-                    for desired in (old_state, new_state)
+                    getattr(field.containing_message(desired), field.name) for desired in (old_state, new_state)
                 )
                 if old_value != new_value:
-                    values = (
-                        f"{old_value or 'none'} -> {new_value or 'none'}"
-                        if isinstance(old_value, str)
-                        else ""
-                    )
+                    values = f"{old_value or 'none'} -> {new_value or 'none'}" if isinstance(old_value, str) else ""
                     yield NodeChange(subject.partition("/")[2], str(field), values)
 
 
@@ -121,9 +111,7 @@ def describe_effects(
 def _describe_inherited(state: FederationState, domain: str) -> Iterator[str]:
     """Yields descriptions of the resources and settings that subdomains inherit from `domain`."""
     for collection, label in _INHERITED_COLLECTIONS.items():
-        subjects = (
-            name for name in state.iter_subjects(domain, collection) if exists(state, domain, name)
-        )
+        subjects = (name for name in state.iter_subjects(domain, collection) if exists(state, domain, name))
         if ids := sorted(subject.partition("/")[2] for subject in subjects):
             yield f"{label} {summarize_names(ids, MAX_LISTED_IDS)}"
     subject = f"domains/{domain}"
@@ -133,18 +121,13 @@ def _describe_inherited(state: FederationState, domain: str) -> Iterator[str]:
         yield "attestation policy"
     spec = DOMAIN_SPEC.read(state, domain, subject)
     if rules := [
-        field.name
-        for field, _ in (spec.ListFields() if spec else ())
-        if field.name in _INHERITED_SPEC_FIELDS
+        field.name for field, _ in (spec.ListFields() if spec else ()) if field.name in _INHERITED_SPEC_FIELDS
     ]:
         yield f"settings {', '.join(rules)}"
 
 
 def _count_open_tokens(state: FederationState, domain: str, now_ms: int) -> int:
-    records = (
-        JOIN_TOKEN.read(state, domain, subject)
-        for subject in state.iter_subjects(domain, tokens.COLLECTION)
-    )
+    records = (JOIN_TOKEN.read(state, domain, subject) for subject in state.iter_subjects(domain, tokens.COLLECTION))
     return sum(
         tokens.evaluate_state(record, now_ms) == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
         for record in records

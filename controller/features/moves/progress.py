@@ -37,9 +37,7 @@ def build_move_message(state: FederationState, move: DomainMove) -> move_pb2.Mov
     )
 
 
-def find_unmigrated_nodes(
-    state_view: StateView, move: DomainMove, subjects: list[str]
-) -> Iterator[str]:
+def find_unmigrated_nodes(state_view: StateView, move: DomainMove, subjects: list[str]) -> Iterator[str]:
     """Yields the IDs of the nodes whose agents have not yet presented a certificate issued by the successor.
 
     Nodes with a revoked certificate are skipped, because they can never obtain a new one.
@@ -48,9 +46,7 @@ def find_unmigrated_nodes(
         chain_write = state_view.winner(Key(move.successor, subject, TRUST_CHAIN))
         node = subject.partition("/")[2]
         has_old_certificate = (
-            chain_write.event().HasField("moved_from")
-            if chain_write
-            else _has_enrolled(state_view, move, node)
+            chain_write.event().HasField("moved_from") if chain_write else _has_enrolled(state_view, move, node)
         )
         if has_old_certificate and must_migrate(state_view, move.successor, subject):
             chain = chain_write.body() if chain_write else None
@@ -76,29 +72,23 @@ def _has_enrolled(state_view: StateView, move: DomainMove, node: str) -> bool:
 def _describe_wait(state: FederationState, move: DomainMove) -> str:
     """Describes what a domain move is waiting for, as a phrase that follows "waiting for"."""
     match move.phase:
-        case MovePhase.ORDERED | MovePhase.OFFERED if (
-            move.coordinator == state.controller and not can_create_successor(state, move)
-        ):
-            return (
-                f"a user to cancel the move: the ID {move.successor} is in use, or a domain involved "
-                "has been retired"
-            )
-        case MovePhase.OFFERED | MovePhase.COPYING | MovePhase.COPIED if has_revoked_key(
+        case MovePhase.ORDERED | MovePhase.OFFERED if move.coordinator == state.controller and not can_create_successor(
             state, move
         ):
+            return (
+                f"a user to cancel the move: the ID {move.successor} is in use, or a domain involved has been retired"
+            )
+        case MovePhase.OFFERED | MovePhase.COPYING | MovePhase.COPIED if has_revoked_key(state, move):
             return f"a user to end the move: the signing key of {move.source} was revoked"
         case MovePhase.ORDERED:
             return _describe_pending_reply(state, move, move.parent, f"to accept {move.successor}")
         case MovePhase.OFFERED if not read_reply(state, move, move.source).HasField("closed"):
-            return _describe_pending_reply(
-                state, move, move.source, f"to reach {move.parent} and stop writing"
-            )
+            return _describe_pending_reply(state, move, move.source, f"to reach {move.parent} and stop writing")
         case MovePhase.OFFERED:
             return f"the remaining events from {move.source}"
         case MovePhase.COPYING:
             copied_count, source_count = (
-                sum(1 for _ in state.iter_subjects(domain, "nodes"))
-                for domain in (move.successor, move.source)
+                sum(1 for _ in state.iter_subjects(domain, "nodes")) for domain in (move.successor, move.source)
             )
             total_text = f" of at most {source_count}" if source_count else ""
             return f"nodes to be copied ({copied_count}{total_text} done)"
@@ -107,8 +97,6 @@ def _describe_wait(state: FederationState, move: DomainMove) -> str:
     return ""
 
 
-def _describe_pending_reply(
-    state: FederationState, move: DomainMove, domain: str, task: str
-) -> str:
+def _describe_pending_reply(state: FederationState, move: DomainMove, domain: str, task: str) -> str:
     problem = read_reply(state, move, domain).problem
     return f"the controller of {domain} {task}" + (f", but {problem}" if problem else "")

@@ -11,11 +11,7 @@ from controller.features.moves.blockers import (
     find_stranded_nodes,
     format_stranded_nodes,
 )
-from controller.features.moves.certificates import (
-    certify_successor,
-    issue_controller_chain,
-    open_successor_ca,
-)
+from controller.features.moves.certificates import certify_successor, issue_controller_chain, open_successor_ca
 from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
 from controller.fleet import recovery
@@ -73,9 +69,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
 
     def enqueue_initial(self) -> None:
         """Queues all moves."""
-        self.queue.add_all(
-            (move.coordinator, move.order_id) for move in get_known_moves(self.state)
-        )
+        self.queue.add_all((move.coordinator, move.order_id) for move in get_known_moves(self.state))
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move or retirement record changed."""
@@ -120,15 +114,11 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             raise WrongState(f"{reason}; cancel the move and choose another ID")
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers
         if not addresses:
-            raise WrongState(
-                "the controller has no address to advertise to other controllers (set listen.host)"
-            )
+            raise WrongState("the controller has no address to advertise to other controllers (set listen.host)")
         offer = ParentOffer(controller=self.controller_id, addresses=addresses)
         if self.replica.credentials is not None:
             issuer = self._require_issuer()
-            offer.certificates.extend(
-                await issuer.sign(certify_successor, issuer.current_ca(), move, issuer.now())
-            )
+            offer.certificates.extend(await issuer.sign(certify_successor, issuer.current_ca(), move, issuer.now()))
         return partial(moves.write_reply, move=move, answer=MoveReply(offer=offer))
 
     async def _close_source(self, move: DomainMove) -> ReplyWriter:
@@ -155,10 +145,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             is_unblocked = proposed_aspects.isdisjoint(_WORK_ASPECTS) and not self._find_blockers(
                 move, proposal.wall_ms
             )
-            if (
-                is_unblocked
-                and MovePhase(moves.reload_move(self.state, move).phase) == MovePhase.OFFERED
-            ):
+            if is_unblocked and MovePhase(moves.reload_move(self.state, move).phase) == MovePhase.OFFERED:
                 moves.close_source(proposal, move, self.replica.signer.public_key)
 
         return close
@@ -170,25 +157,16 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         """
         issuer = self._require_issuer()
         if not self.replica.config.listen.enrollment_address:
-            raise WrongState(
-                "its nodes need an enrollment listener (set listen.enrollment_address)"
-            )
+            raise WrongState("its nodes need an enrollment listener (set listen.enrollment_address)")
         stranded_nodes = await scan_nodes(
-            self.state,
-            move.source,
-            lambda scan, subjects: find_stranded_nodes(scan, move.source, subjects),
+            self.state, move.source, lambda scan, subjects: find_stranded_nodes(scan, move.source, subjects)
         )
         if stranded_nodes:
             raise WrongState(format_stranded_nodes(stranded_nodes))
         key, now = new_tls_key(), issuer.now()
         ca = open_successor_ca(issuer.current_ca(), credentials, move, now)
         chain = await issuer.sign(
-            issue_controller_chain,
-            ca,
-            credentials,
-            key,
-            get_controller_id_for_domain(move.successor),
-            now,
+            issue_controller_chain, ca, credentials, key, get_controller_id_for_domain(move.successor), now
         )
         name = get_domain_dns_name(ca.path[:-1], credentials.identity.trust_domain)
         return ClientTls.from_credentials(Credentials(key, chain, credentials.roots), name)
@@ -202,12 +180,8 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         return partial(moves.write_reply, move=move, answer=MoveReply(serves={}))
 
     def _find_blockers(self, move: DomainMove, now_ms: int) -> list[str]:
-        coordinator_domain = (
-            self.state.authority.find_domain_served_by(move.coordinator) or move.ancestor
-        )
-        source_blockers = find_move_blockers(
-            self.state, move.source, move.ancestor, coordinator_domain, now_ms
-        )
+        coordinator_domain = self.state.authority.find_domain_served_by(move.coordinator) or move.ancestor
+        source_blockers = find_move_blockers(self.state, move.source, move.ancestor, coordinator_domain, now_ms)
         return [*source_blockers, *find_incoming_move_blockers(self.state, move.source)]
 
     def _require_issuer(self) -> Issuer:

@@ -91,25 +91,16 @@ class SuccessorSwitch:
         outgoing_move = find_due_switch(state, self._replica.config.controller.domain)
         for move in get_known_moves(state):
             is_known = state.authority.get_path(move.source) is not None
-            if (
-                move.phase in COPIED_PHASES
-                and is_known
-                and move.successor not in self._shared_successors
-            ):
+            if move.phase in COPIED_PHASES and is_known and move.successor not in self._shared_successors:
                 for owners in (self._owners.reported, self._owners.uploaded):
-                    source_entries = [
-                        entry for entry in await owners.list_claims() if entry.domain == move.source
-                    ]
+                    source_entries = [entry for entry in await owners.list_claims() if entry.domain == move.source]
                     await asyncio.wrap_future(owners.share(source_entries, move.successor))
                 self._shared_successors.add(move.successor)
         if outgoing_move is not None:
             trust = read_domain_trust(state, outgoing_move.source)
             ca_record = trust.fact if trust is not None else CertificateAuthority()
             await asyncio.to_thread(self._stage_files, outgoing_move, ca_record)
-            _log.info(
-                "restarting as the successor domain's controller",
-                extra={"successor": outgoing_move.successor},
-            )
+            _log.info("restarting as the successor domain's controller", extra={"successor": outgoing_move.successor})
             raise DomainMoved
 
     def _stage_files(self, move: DomainMove, trust: CertificateAuthority) -> None:
@@ -119,33 +110,20 @@ class SuccessorSwitch:
         shutil.rmtree(data_dir / STAGING_DIRECTORY, ignore_errors=True)
         make_private_directory(data_dir / STAGING_DIRECTORY)
         offer = move.offer
-        move_record = PastMove(
-            move.source, move.successor, controller, offer.controller, [*offer.addresses]
-        )
+        move_record = PastMove(move.source, move.successor, controller, offer.controller, [*offer.addresses])
         if self._issuer is not None and replica.credentials is not None:
-            credentials, source_ca, now = (
-                replica.credentials.current,
-                self._issuer.current_ca(),
-                self._issuer.now(),
-            )
+            credentials, source_ca, now = (replica.credentials.current, self._issuer.current_ca(), self._issuer.now())
             ca, key = open_successor_ca(source_ca, credentials, move, now), new_tls_key()
             store, shared_keys = KeyStore(data_dir / STAGING_DIRECTORY), replica.keys.store.shared
             new_keys = shared_keys.with_changes(replica.signer.current, {CA_ENTRY: ca_to_pem(ca)})
             # All replicas use the same version, so that a replica that switches late does not overwrite the others'
             # keys.
             store.replace(replace(new_keys, version=shared_keys.version + 1))
-            store.write_identity(
-                to_pem(key), issue_controller_chain(ca, credentials, key, controller, now)
-            )
+            store.write_identity(to_pem(key), issue_controller_chain(ca, credentials, key, controller, now))
             store.write_roots(credentials.roots)
             notice = sign_notice(source_ca, ca.path).SerializeToString()
-            move_record = replace(
-                move_record, notice=notice.hex(), trust=trust.SerializeToString().hex()
-            )
-        write_durably(
-            data_dir / STAGING_DIRECTORY / FILE_NAME,
-            encode_moves([*read_moves(data_dir), move_record]),
-        )
+            move_record = replace(move_record, notice=notice.hex(), trust=trust.SerializeToString().hex())
+        write_durably(data_dir / STAGING_DIRECTORY / FILE_NAME, encode_moves([*read_moves(data_dir), move_record]))
 
 
 def complete_switch(config: ControllerConfig) -> ControllerConfig:
@@ -157,10 +135,7 @@ def complete_switch(config: ControllerConfig) -> ControllerConfig:
     staging_dir = data_dir / STAGING_DIRECTORY
     if not (moves := read_moves(staging_dir)):
         return config
-    former_dir, keys_dir = (
-        data_dir / FORMER_DIRECTORY / moves[-1].source,
-        KeyStore(data_dir).directory,
-    )
+    former_dir, keys_dir = (data_dir / FORMER_DIRECTORY / moves[-1].source, KeyStore(data_dir).directory)
     _move_files([path for name in LOG_FILES for path in data_dir.glob(name)], former_dir)
     _move_files(list((staging_dir / keys_dir.name).glob("*")), keys_dir)
     _move_files([staging_dir / FILE_NAME], data_dir)

@@ -67,9 +67,7 @@ def can_fill_basic_view(summary: NodeSummary, freshness: Freshness) -> bool:
     return not (summary.conflicted or needs_gauge_time)
 
 
-def fill_basic_view(
-    node: node_pb2.Node, node_id: str, summary: NodeSummary, freshness: Freshness
-) -> None:
+def fill_basic_view(node: node_pb2.Node, node_id: str, summary: NodeSummary, freshness: Freshness) -> None:
     """Fills in a node's `BASIC_FIELDS` from its read model summary.
 
     Args:

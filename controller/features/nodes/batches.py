@@ -85,14 +85,10 @@ class NodeBatches(ServicePart):
 
         return await self._run_batch(request, caller, prepare)
 
-    async def _run_batch(
-        self, request: Any, caller: Caller, prepare: Callable[[int, Any], NodeWrite]
-    ) -> Any:
+    async def _run_batch(self, request: Any, caller: Caller, prepare: Callable[[int, Any], NodeWrite]) -> Any:
         """Validates a batch, submits its items grouped by domain, and audits the rejected items."""
         if not 1 <= len(request.items) <= MAX_ITEMS:
-            raise InvalidField(
-                "items", f"must contain 1 to {MAX_ITEMS} entries, got {len(request.items)}"
-            )
+            raise InvalidField("items", f"must contain 1 to {MAX_ITEMS} entries, got {len(request.items)}")
         reply = create_response(request)
         groups: dict[str, list[_BatchItem]] = {}
         rejections: _Rejections = []
@@ -124,22 +120,13 @@ class NodeBatches(ServicePart):
         self._replica.require_leader()  # A standby rejects the whole batch.
         is_atomic = len(submissions) == 1 or request.validate_only
         with nullcontext() if is_atomic else partial_write("the batch"):
-            await asyncio.gather(
-                *(
-                    self._submit(request, caller, submission, rejections)
-                    for submission in submissions
-                )
-            )
+            await asyncio.gather(*(self._submit(request, caller, submission, rejections) for submission in submissions))
         if not request.validate_only:
             method = method_for_request(request)
-            await asyncio.gather(
-                *(self._record_rejection(method, caller, *rejection) for rejection in rejections)
-            )
+            await asyncio.gather(*(self._record_rejection(method, caller, *rejection) for rejection in rejections))
         return reply
 
-    async def _submit(
-        self, batch: Any, caller: Caller, items: list[_BatchItem], rejections: _Rejections
-    ) -> None:
+    async def _submit(self, batch: Any, caller: Caller, items: list[_BatchItem], rejections: _Rejections) -> None:
         """Writes one domain's items, fills in their results, and appends rejected items to `rejections`."""
         domain = items[0].change.domain
         request = batch
@@ -169,9 +156,7 @@ class NodeBatches(ServicePart):
                     digest = request_digest(method, change.request)
                     earlier_digest = context.proposal.earlier_request(context.principal, request_id)
                     if earlier_digest is None:
-                        _decide_item(
-                            change, context._replace(request_id=request_id, request_digest=digest)
-                        )
+                        _decide_item(change, context._replace(request_id=request_id, request_digest=digest))
                         drafts = context.proposal.drafts_since(savepoint)
                         first_events[change.subject] = format_first_event_name(drafts)
                     else:
@@ -197,9 +182,7 @@ class NodeBatches(ServicePart):
                 request,
                 caller,
                 domain,
-                first_subject
-                if len(items) == 1
-                else f"domains/{domain}/nodes ({len(items)} items)",
+                first_subject if len(items) == 1 else f"domains/{domain}/nodes ({len(items)} items)",
                 decide,
                 fill_reply,
             )
@@ -216,9 +199,7 @@ class NodeBatches(ServicePart):
                 result.ClearField("receipt")
                 rejections.append((errors[change.subject], change.request))
             elif change.subject in retried_ids:
-                result.receipt.CopyFrom(
-                    self._get_earlier_receipt(caller, retried_ids[change.subject])
-                )
+                result.receipt.CopyFrom(self._get_earlier_receipt(caller, retried_ids[change.subject]))
             elif result.receipt.event and change.subject in first_events:
                 result.receipt.event = first_events[change.subject]
 

@@ -39,9 +39,7 @@ def sources_by_path(effective: EffectiveState) -> dict[str, str]:
     """
     sources = dict(effective.decided_by)
     for field, contributions in effective.contributions.items():
-        for keys, contribution in (
-            contributions_by_key(contributions).items() if len(contributions) > 1 else ()
-        ):
+        for keys, contribution in contributions_by_key(contributions).items() if len(contributions) > 1 else ():
             if contribution.source != contributions[-1].source:
                 sources[f"{field}.{format_path(keys)}"] = contribution.source
     return sources
@@ -56,17 +54,14 @@ def find_causes(effective: EffectiveState, path: str) -> Iterator[FieldCause]:
     is_governed = path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
     requested_path = parse_path(path) if is_governed else ()
     for field in sorted(
-        effective.contributions,
-        key=lambda governed: (governed.component, GOVERNED_FIELDS.index(governed.name)),
+        effective.contributions, key=lambda governed: (governed.component, GOVERNED_FIELDS.index(governed.name))
     ):
         field_path = parse_path(str(field))
         if _paths_overlap(requested_path, field_path):
             yield from _find_field_causes(effective, field, requested_path[len(field_path) :])
 
 
-def _find_field_causes(
-    effective: EffectiveState, field: GovernedField, keys: Keys
-) -> Iterator[FieldCause]:
+def _find_field_causes(effective: EffectiveState, field: GovernedField, keys: Keys) -> Iterator[FieldCause]:
     """Yields the resources that determine one field's value, followed by the resources that they override."""
     contributions = effective.contributions[field]
     winners = find_winning_contributions(contributions, keys)
@@ -78,25 +73,18 @@ def _find_field_causes(
         if contribution.source not in (*keys_by_source, *reasons) and (
             winner := _find_override(contribution, contributions[index + 1 :], keys)
         ):
-            reasons[contribution.source] = (
-                winner.source,
-                _explain_override(effective, winner, contribution),
-            )
+            reasons[contribution.source] = (winner.source, _explain_override(effective, winner, contribution))
     for source in dict.fromkeys(contribution.source for contribution in reversed(contributions)):
         if source not in keys_by_source:
             continue
-        win_reasons = (
-            f"wins because {reason}" for winner, reason in reasons.values() if winner == source
-        )
+        win_reasons = (f"wins because {reason}" for winner, reason in reasons.values() if winner == source)
         if len(keys_by_source) > 1:
             note = f"sets {summarize_names(keys_by_source[source], MAX_LISTED)}"
         else:
             note = next(win_reasons, "not set anywhere else")
         yield FieldCause(source, True, f"{field}: {note}")
     for source, (winner_name, reason) in reasons.items():
-        yield FieldCause(
-            source, False, f"{field}: overridden by {winner_name}, which wins because {reason}"
-        )
+        yield FieldCause(source, False, f"{field}: overridden by {winner_name}, which wins because {reason}")
 
 
 def _find_override(
@@ -108,10 +96,7 @@ def _find_override(
     if not (paths or keys):
         paths = [()]
     # Use sets, because both documents can have thousands of keys.
-    leaves, prefixes = (
-        set(paths),
-        {path[:length] for path in paths for length in range(len(path) + 1)},
-    )
+    leaves, prefixes = (set(paths), {path[:length] for path in paths for length in range(len(path) + 1)})
     other_contribution: Contribution
     for other_contribution in reversed(higher_precedence):
         if other_contribution.source != contribution.source and any(
@@ -127,11 +112,7 @@ def _explain_override(effective: EffectiveState, winner: Contribution, loser: Co
     policies = {candidate.name: candidate for candidate in effective.policies}
     policy, other_policy = policies.get(winner.source), policies.get(loser.source)
     if policy is not None and policy.spec.enforced:
-        reason = (
-            _explain_precedence(policy, other_policy)
-            if other_policy is not None
-            else "it is enforced"
-        )
+        reason = _explain_precedence(policy, other_policy) if other_policy is not None else "it is enforced"
     elif policy is not None and other_policy is not None:
         reason = _explain_precedence(policy, other_policy)
     else:

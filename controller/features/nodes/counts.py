@@ -19,9 +19,7 @@ DEFAULT_GROUPS, MAX_GROUPS = 20, 1000
 class NodeCounting(ServicePart):
     """Implements CountNodes."""
 
-    async def count_nodes(
-        self, request: node_pb2.CountNodesRequest, caller: Caller
-    ) -> node_pb2.CountNodesResponse:
+    async def count_nodes(self, request: node_pb2.CountNodesRequest, caller: Caller) -> node_pb2.CountNodesResponse:
         """Returns node counts grouped by a field. Supports point-in-time queries with `as_of_time`.
 
         Raises `InvalidField` if `max_groups` is negative.
@@ -42,14 +40,10 @@ class NodeCounting(ServicePart):
             freshness = get_current_freshness(replica)
             snapshot = take_node_snapshot(replica, freshness, selector.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
-        grouped_counts = await grouping.count_groups(
-            snapshot, selector.match_rows(snapshot), max_groups
-        )
+        grouped_counts = await grouping.count_groups(snapshot, selector.match_rows(snapshot), max_groups)
         for group in grouped_counts.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
-            reply.groups.add(
-                value=group.value, filter=condition, counts=_to_counts_message(group.counts)
-            )
+            reply.groups.add(value=group.value, filter=condition, counts=_to_counts_message(group.counts))
         if grouped_counts.other.nodes:
             reply.other.CopyFrom(_to_counts_message(grouped_counts.other))
         reply.total.CopyFrom(_to_counts_message(grouped_counts.total))
@@ -61,7 +55,5 @@ class NodeCounting(ServicePart):
 
 def _to_counts_message(counts: GroupCounts) -> node_pb2.NodeCounts:
     return node_pb2.NodeCounts(
-        node_count=counts.nodes,
-        drifting_node_count=counts.drifting,
-        not_live_node_count=counts.not_live,
+        node_count=counts.nodes, drifting_node_count=counts.drifting, not_live_node_count=counts.not_live
     )

@@ -26,12 +26,7 @@ from controller.features.nodes.timeline import (
     find_new_write,
     find_report_time,
 )
-from controller.fleet.state_view import (
-    find_node_placement,
-    get_subject_domains,
-    set_time,
-    timestamp,
-)
+from controller.fleet.state_view import find_node_placement, get_subject_domains, set_time, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS, LocatedNode
 from controller.replica.node_rules import get_current_freshness
@@ -121,8 +116,7 @@ class _EventFilter(NamedTuple):
         for aspect in request.aspects:
             if aspect not in RECORD_ASPECTS:
                 raise InvalidField(
-                    "aspects",
-                    f"contains unknown aspect {aspect[:80]!r}; expected one of: {', '.join(RECORD_ASPECTS)}",
+                    "aspects", f"contains unknown aspect {aspect[:80]!r}; expected one of: {', '.join(RECORD_ASPECTS)}"
                 )
         return cls(
             [kind for kind in TIMELINE_SOURCES if kind in kinds],
@@ -142,9 +136,7 @@ class _EventFilter(NamedTuple):
 
     def is_below_severity(self, write: Write) -> bool:
         """Returns whether a write is a local event that is not severe enough to be listed."""
-        return (
-            write.aspect == LOCAL_EVENT and write.body_as(LOCAL_EVENT).severity < self.min_severity
-        )
+        return write.aspect == LOCAL_EVENT and write.body_as(LOCAL_EVENT).severity < self.min_severity
 
 
 class FleetEvents(ServicePart):
@@ -158,9 +150,7 @@ class FleetEvents(ServicePart):
         self._node_searches: dict[str, _EventSearch] = {}
         self._shortcuts = ReportShortcuts()
 
-    async def list_events(
-        self, request: node_pb2.ListEventsRequest, caller: Caller
-    ) -> node_pb2.ListEventsResponse:
+    async def list_events(self, request: node_pb2.ListEventsRequest, caller: Caller) -> node_pb2.ListEventsResponse:
         """Returns a page of events. Raises `InvalidField`, `NotFound`, or `ServiceError` if the query exceeds
         a limit.
         """
@@ -173,12 +163,7 @@ class FleetEvents(ServicePart):
         wanted = _EventFilter.parse(request)
         start_cursor = _EventCursor.parse(page.after) if page.after else _EventCursor(last_ms)
         domains = (
-            [
-                *filter(
-                    selector.covers_domain,
-                    get_subject_domains(self._state, f"nodes/{request.node}"),
-                )
-            ]
+            [*filter(selector.covers_domain, get_subject_domains(self._state, f"nodes/{request.node}"))]
             if request.node
             else selector.domains()
         )
@@ -189,9 +174,7 @@ class FleetEvents(ServicePart):
                 raise InvalidField("page_token", "has expired; restart from the first page")
             node_names = await self._select_node_names(request, selector)
             shortcuts = self._shortcuts if request.node and not wanted.needs_every_report else None
-            search = _EventSearch(
-                self._replica, node_names, set(domains), wanted, start_cursor, start_ms, shortcuts
-            )
+            search = _EventSearch(self._replica, node_names, set(domains), wanted, start_cursor, start_ms, shortcuts)
         reply = self._empty_reply(domains, wanted)
         try:
             await search.fill(reply, page.size)
@@ -230,37 +213,26 @@ class FleetEvents(ServicePart):
             if restriction.kind == OBSERVATIONS
         }
         return node_pb2.ListEventsResponse(
-            as_of_time=freshness.find_oldest_as_of_time(domains),
-            restricted_data=restrictions.values(),
+            as_of_time=freshness.find_oldest_as_of_time(domains), restricted_data=restrictions.values()
         )
 
-    async def _select_node_names(
-        self, request: node_pb2.ListEventsRequest, selector: NodeSelector
-    ) -> list[str]:
+    async def _select_node_names(self, request: node_pb2.ListEventsRequest, selector: NodeSelector) -> list[str]:
         """Returns the sorted resource names of the nodes that the request selects."""
         replica, state = self._replica, self._state
         if request.node:
             if request.filter:
-                raise InvalidField(
-                    "filter", "cannot be combined with a node; specify only one of them"
-                )
+                raise InvalidField("filter", "cannot be combined with a node; specify only one of them")
             subject = f"nodes/{check_id(request.node, 'node')}"
             if not any(map(selector.covers_domain, get_subject_domains(state, subject))):
                 raise NotFound(f"{subject} not found in the selected domains", subject=subject)
             return [subject]
         if request.filter:
             await replica.nodes.catch_up()
-            snapshot = take_node_snapshot(
-                replica, get_current_freshness(replica), selector.domains()
-            )
+            snapshot = take_node_snapshot(replica, get_current_freshness(replica), selector.domains())
             rows = np.flatnonzero(selector.match_rows(snapshot))
             node_names = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:
-            all_node_names = (
-                name
-                for domain in selector.domains()
-                for name in state.iter_subjects(domain, "nodes")
-            )
+            all_node_names = (name for domain in selector.domains() for name in state.iter_subjects(domain, "nodes"))
             node_names = list(islice(all_node_names, MAX_NODES + 1))
         if len(node_names) > MAX_NODES:
             raise query_too_large_error(f"{MAX_NODES} nodes", "use a filter to select fewer nodes")
@@ -316,9 +288,7 @@ class _EventSearch:
                 await (self._load_next_timeline() if self._unloaded_nodes else self._advance())
             elif len(reply.events) < size and budget.try_add(self._buffered_events[0]):
                 reply.events.append(self._buffered_events.popleft())
-                self.cursor = self.cursor._replace(
-                    returned_count=self.cursor.returned_count + 1, steps=0
-                )
+                self.cursor = self.cursor._replace(returned_count=self.cursor.returned_count + 1, steps=0)
             else:
                 return
             if time.monotonic() > end_s:
@@ -338,8 +308,7 @@ class _EventSearch:
             self.record_gap(time_ms)
             return
         if any(
-            event.record.moved_from_domain and event.record.moved_from_domain not in self.domains
-            for event in events
+            event.record.moved_from_domain and event.record.moved_from_domain not in self.domains for event in events
         ):
             self.record_gap(time_ms)
         if self.cursor[:2] == (time_ms, subject):
@@ -369,24 +338,15 @@ class _EventSearch:
             Key(domain, subject, aspect)
             for domain in node_domains
             for aspect in reader.current_state.aspects(domain, subject)
-            if aspect in (PLACEMENT, EXISTENCE)
-            or (domain in selected_domains and aspect in self._aspects)
+            if aspect in (PLACEMENT, EXISTENCE) or (domain in selected_domains and aspect in self._aspects)
         ]
         periods = [await StatePeriod.read_at(reader, keys, time_ms, self._shortcuts)]
-        ancestors = {
-            ancestor
-            for domain in selected_domains
-            for ancestor in state.authority.get_path(domain) or ()
-        }
+        ancestors = {ancestor for domain in selected_domains for ancestor in state.authority.get_path(domain) or ()}
         for domain in ancestors if EVENT_KIND_DRIFT in self._wanted.kinds else ():
             if domain not in policy_periods:
-                policy_periods[domain] = await StatePeriod.read_at(
-                    reader, find_governing_keys(state, domain), time_ms
-                )
+                policy_periods[domain] = await StatePeriod.read_at(reader, find_governing_keys(state, domain), time_ms)
             periods.append(policy_periods[domain])
-        timeline = _Timeline(
-            self._replica, subject, selected_domains, self._wanted, periods, time_ms
-        )
+        timeline = _Timeline(self._replica, subject, selected_domains, self._wanted, periods, time_ms)
         self._push(subject, timeline, time_ms)
 
     def _push(self, subject: str, timeline: _Timeline, time_ms: int) -> None:
@@ -420,11 +380,7 @@ class _Timeline:
     @property
     def next_ms(self) -> int:
         """The time of the most recent change that has not been processed yet, or 0 if there is none."""
-        return (
-            self._timed_drift_changes[-1][1].now_ms
-            if self._timed_drift_changes
-            else self.node.since_ms
-        )
+        return self._timed_drift_changes[-1][1].now_ms if self._timed_drift_changes else self.node.since_ms
 
     async def pop_events(self) -> list[TimelineEvent]:
         """Returns the events at `next_ms`, and rewinds past them. Raises `ReadLimitExceeded` or `LogError`."""
@@ -436,23 +392,16 @@ class _Timeline:
             if self._timed_drift_changes:
                 drift_changes = compare_drift(*self._timed_drift_changes.pop())
                 events += _fill_common_fields(
-                    drift_changes,
-                    later_node.location,
-                    EVENT_KIND_DRIFT,
-                    time_ms,
-                    timestamp(time_ms),
+                    drift_changes, later_node.location, EVENT_KIND_DRIFT, time_ms, timestamp(time_ms)
                 )
             else:
                 node_period = self._periods[0]
                 new_writes = node_period.opening_writes if node_period.since == since else {}
                 earlier_periods = [
-                    await period.read_previous() if period.since == since else period
-                    for period in self._periods
+                    await period.read_previous() if period.since == since else period for period in self._periods
                 ]
                 self._set_periods(earlier_periods, time_ms)
-                default_time = find_report_time(self.node, later_node) or timestamp(
-                    min(since.write_ms, time_ms)
-                )
+                default_time = find_report_time(self.node, later_node) or timestamp(min(since.write_ms, time_ms))
                 events += self._derive_events(later_node, time_ms, default_time)
                 events += self._list_records(new_writes)
             if self.next_ms < time_ms:
@@ -466,20 +415,14 @@ class _Timeline:
         location = later_node.location or self.node.location
         for kind in self._wanted.kinds:
             source = TIMELINE_SOURCES[kind]
-            write = (
-                find_new_write(self.node, later_node, source.recorded_in)
-                if source.recorded_in
-                else None
-            )
+            write = find_new_write(self.node, later_node, source.recorded_in) if source.recorded_in else None
             if write is not None and self._wanted.is_below_severity(write):
                 continue
             events = source.events(self.node, later_node)
             for event in _fill_common_fields(events, location, kind, time_ms, default_time):
                 if write is not None:
                     key = Key(event.domain, self._subject, write.aspect)
-                    event.record.CopyFrom(
-                        build_event_message(self._replica, key, write, write.event())
-                    )
+                    event.record.CopyFrom(build_event_message(self._replica, key, write, write.event()))
                 yield event
 
     def _list_records(self, writes: dict[Key, Write]) -> Iterator[TimelineEvent]:
@@ -520,13 +463,9 @@ class _Timeline:
         state_view = HistoricalView(state, siblings, state.authority, state.conflicts)
         location = self._locate(state_view)
         missing_aspects = {key.aspect for period in periods for key in period.missing_keys}
-        self.node = HistoricalNode(
-            state_view, location, self._since.receive_ms, until_ms, missing_aspects
-        )
+        self.node = HistoricalNode(state_view, location, self._since.receive_ms, until_ms, missing_aspects)
         #: (before, after) pairs for drift changes caused only by the passage of time, oldest first.
-        self._timed_drift_changes = (
-            list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._wanted.kinds else []
-        )
+        self._timed_drift_changes = list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._wanted.kinds else []
 
 
 def _fill_common_fields(

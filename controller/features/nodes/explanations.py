@@ -22,20 +22,13 @@ from controller.fleet.desired.effective import (
     effective_state,
     get_policy_to_follow,
 )
-from controller.fleet.drift_waivers import (
-    COMPONENTS_FIELD,
-    MEASURED_FIELD,
-    POLICY_FIELD,
-    VERSION_FIELD,
-)
+from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD, VERSION_FIELD
 from controller.fleet.held_reports import find_held_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
-from controller.fleet.twin.component_views import (
-    find_primary_component,
-)
+from controller.fleet.twin.component_views import find_primary_component
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, LocatedNode
 from controller.readmodel.fields import BY_NAME
@@ -127,9 +120,7 @@ _Explanations = Iterator[history_pb2.Explanation]
 class NodeExplanations(ServicePart):
     """Implements ExplainNode."""
 
-    async def explain_node(
-        self, request: node_pb2.ExplainNodeRequest, caller: Caller
-    ) -> node_pb2.ExplainNodeResponse:
+    async def explain_node(self, request: node_pb2.ExplainNodeRequest, caller: Caller) -> node_pb2.ExplainNodeResponse:
         """Returns the events that determine a node field. Raises `InvalidField` if the field is unknown or
         ambiguous.
         """
@@ -137,16 +128,12 @@ class NodeExplanations(ServicePart):
         path = _resolve_field_path(request.field)
         state = self._replica.state
         location, freshness = require_node(state, subject), get_current_freshness(self._replica)
-        reply = node_pb2.ExplainNodeResponse(
-            field=path, as_of_time=freshness.as_of(location.placement.domain)
-        )
+        reply = node_pb2.ExplainNodeResponse(field=path, as_of_time=freshness.as_of(location.placement.domain))
         node = build_full_node(state, subject, freshness)
         value = _get_path_value(MessageToDict(node, preserving_proto_field_name=True), path)
         if path == f"{DESIRED_STATE_PATH}.{VERSION_FIELD}":
             components = node.effective_desired_state.desired_state.components
-            primary_component = find_primary_component(
-                node.spec.component_type, node.actual_state, components
-            )
+            primary_component = find_primary_component(node.spec.component_type, node.actual_state, components)
             if components and not primary_component:
                 hint = f"is ambiguous; use {VERSION_FIELD}.NAME, where NAME is one of: {', '.join(sorted(components))}"
                 raise InvalidField("field", hint)
@@ -173,19 +160,13 @@ class _Explainer:
         elif top_level_field == "drift":
             yield from self._explain_key(self._get_node_key(ACTUAL_STATE), _INPUT)
             yield from (
-                self._explain_desired_policy()
-                if path.startswith(POLICY_DRIFT_PATH)
-                else self._explain_desired_state()
+                self._explain_desired_policy() if path.startswith(POLICY_DRIFT_PATH) else self._explain_desired_state()
             )
             yield from self._explain_key(self._get_node_key(DRIFT_WAIVER), _INPUT)
         elif inputs := INPUTS_BY_PATH.get(".".join(path.split(".")[:2])):
             for aspect in inputs:
                 yield from self._explain_key(self._get_node_key(aspect), _INPUT)
-        elif (
-            top_level_field == LIFECYCLE
-            and subpath != "recorded_phase"
-            and (reason := self._update_reason())
-        ):
+        elif top_level_field == LIFECYCLE and subpath != "recorded_phase" and (reason := self._update_reason()):
             yield from self._explain_key(self._get_node_key(ACTUAL_STATE), _DECIDES, reason)
             yield from self._explain_key(self._get_node_key(LIFECYCLE), _INPUT)
         elif top_level_field == "authority":
@@ -197,8 +178,7 @@ class _Explainer:
                     yield from self._explain_key(key, _DECIDES if ancestor == domain else _INPUT)
         else:
             aspects = ASPECTS_BY_TOP_LEVEL_FIELD.get(
-                top_level_field,
-                tuple(candidate for candidate in NODE_ASPECTS if candidate == top_level_field),
+                top_level_field, tuple(candidate for candidate in NODE_ASPECTS if candidate == top_level_field)
             )
             for key in dict.fromkeys(map(self._get_node_key, aspects)):
                 yield from self._explain_key(key, _DECIDES)
@@ -212,9 +192,7 @@ class _Explainer:
         recorded_state = self._get_node_key(LIFECYCLE).read(self._state)
         if recorded_state is None:
             return ""
-        displayed_state = display_lifecycle(
-            recorded_state, self._get_node_key(ACTUAL_STATE).read(self._state)
-        )
+        displayed_state = display_lifecycle(recorded_state, self._get_node_key(ACTUAL_STATE).read(self._state))
         return "" if displayed_state is recorded_state else displayed_state.reason
 
     def _get_node_key(self, aspect: Aspect) -> Key:
@@ -222,9 +200,7 @@ class _Explainer:
         is_held = aspect == ACTUAL_STATE and find_held_report(self._state, domain, subject)
         return Key(domain, subject, LOCAL_REPORT if is_held else aspect)
 
-    def _explain_key(
-        self, key: Key, role: history_pb2.ExplanationRole, note: str = ""
-    ) -> _Explanations:
+    def _explain_key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Explanations:
         """Yields an explanation for a key's winning write, then for each concurrent write that lost to it."""
         winner = self._state.winner(key)
         if winner is None:
@@ -232,12 +208,8 @@ class _Explainer:
         yield self._build_explanation(role, key, winner, note or _format_reason(winner))
         for sibling in self._state.siblings(key):
             if sibling.dot != winner.dot:
-                reason = _explain_loss(
-                    self._state.rank(key, winner), self._state.rank(key, sibling)
-                )
-                yield self._build_explanation(
-                    history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason
-                )
+                reason = _explain_loss(self._state.rank(key, winner), self._state.rank(key, sibling))
+                yield self._build_explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
 
     def _explain_history(self, key: Key) -> _Explanations:
         """Yields explanations for a node's earlier connectivity modes, phases or attestation states, newest first."""
@@ -249,9 +221,7 @@ class _Explainer:
 
     def _explain_declarations(self, subpath: str) -> _Explanations:
         """Yields every declaration of a field: the winners first, then the others in descending precedence."""
-        effective = effective_state(
-            self._state, self._located_node.placement.domain, self._located_node.subject
-        )
+        effective = effective_state(self._state, self._located_node.placement.domain, self._located_node.subject)
         for cause in find_causes(effective, subpath.partition(".")[2]):
             role = _DECIDES if cause.is_winner else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
             yield from self._explain_source(effective, cause.source, role, cause.note)
@@ -260,15 +230,10 @@ class _Explainer:
         self, effective: EffectiveState, source: str, role: history_pb2.ExplanationRole, note: str
     ) -> _Explanations:
         """Yields the event that declares the node's override, or the current revision of a policy."""
-        policy = next(
-            (candidate for candidate in effective.policies if candidate.name == source), None
-        )
+        policy = next((candidate for candidate in effective.policies if candidate.name == source), None)
         if policy is None:
             yield from self._explain_key(self._get_node_key(DESIRED_STATE), role, note)
-        elif (
-            id_or_empty(read_policy_history(self._state, policy.domain, policy.policy).latest)
-            == policy.revision
-        ):
+        elif id_or_empty(read_policy_history(self._state, policy.domain, policy.policy).latest) == policy.revision:
             yield from self._explain_key(policy.key, role, note)
         else:  # The last edit of the policy awaits approval.
             subject = RolloutId(policy.domain, policy.policy, policy.revision).subject
@@ -290,9 +255,7 @@ class _Explainer:
         """Yields the node's desired policy, the declaration that selects it, and the policies that limit measured
         values.
         """
-        effective = effective_state(
-            self._state, self._located_node.placement.domain, self._located_node.subject
-        )
+        effective = effective_state(self._state, self._located_node.placement.domain, self._located_node.subject)
         desired_policy = get_policy_to_follow(effective)
         for policy in effective.policies:
             if policy is desired_policy or policy.spec.value_limits:
@@ -344,8 +307,7 @@ def _resolve_field_path(field: str) -> str:
         if field_descriptor is None:
             field_names = ", ".join(child.name for child in descriptor.fields)
             raise InvalidField(
-                "field",
-                f"{field[:80]!r} is not a node field; replace {name[:80]!r} with one of: {field_names}",
+                "field", f"{field[:80]!r} is not a node field; replace {name[:80]!r} with one of: {field_names}"
             )
         descriptor = field_descriptor.message_type
     return path

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.json_format import MessageToDict
 
-from controller.fleet.state_view import (
-    find_node_placement,
-    get_effective_ms,
-    set_time,
-)
+from controller.fleet.state_view import find_node_placement, get_effective_ms, set_time
 from controller.fleet.twin.node import HISTORY_ASPECTS
 from controller.readmodel.lineage import EventRef
 from controller.replica.replica import Replica
@@ -23,9 +19,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import history_pb2
 
 
-def build_event_message(
-    replica: Replica, key: Key, write: Write, event: event_pb2.Event
-) -> history_pb2.NodeEvent:
+def build_event_message(replica: Replica, key: Key, write: Write, event: event_pb2.Event) -> history_pb2.NodeEvent:
     """Builds the API message for an event.
 
     Args:
@@ -71,9 +65,7 @@ def build_event_message(
 
 def _get_event_status(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
     """Returns whether the event identified by `dot` is current, superseded, or on the losing side of a conflict."""
-    placement = (
-        find_node_placement(state, key.subject) if key.subject.startswith("nodes/") else None
-    )
+    placement = find_node_placement(state, key.subject) if key.subject.startswith("nodes/") else None
     has_moved = placement is not None and placement.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
         return history_pb2.EVENT_STATUS_SUPERSEDED

@@ -70,9 +70,7 @@ class LateWriteReconciler(Reconciler[str]):
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the changed nodes that may have moved."""
         domains_by_subject = self.state.domains_of_subject
-        self.queue.add_all(
-            node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1
-        )
+        self.queue.add_all(node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1)
         if has_reached_cutoff(self.state, applied.streams):
             self.queue.scan(self._scan_nodes)
         own_origin = self.replica.identity.origin
@@ -89,11 +87,7 @@ class LateWriteReconciler(Reconciler[str]):
         if find_lost_arrival(self.state, key) is not None:
             now_s = time.monotonic()
             deadline_s = self._arrival_deadlines.setdefault(key, now_s + LOST_ARRIVAL_GRACE_S)
-            return (
-                deadline_s - now_s
-                if now_s < deadline_s
-                else partial(repeat_lost_arrival, subject=key)
-            )
+            return deadline_s - now_s if now_s < deadline_s else partial(repeat_lost_arrival, subject=key)
         self._arrival_deadlines.pop(key, None)
         late_writes = find_late_writes(self.state, self.controller_id, key)
         if not late_writes:
@@ -104,19 +98,13 @@ class LateWriteReconciler(Reconciler[str]):
             for late_key, _ in late_writes
         ):
             return RETRY_S  # Peers may still return the move's cutoff.
-        can_copy = any(
-            is_fully_processed(self.state, late_key.domain) for late_key, _ in late_writes
-        )
+        can_copy = any(is_fully_processed(self.state, late_key.domain) for late_key, _ in late_writes)
         return partial(self._copy_writes, subject=key) if can_copy else RETRY_S
 
     def _copy_writes(self, proposal: Proposal, subject: str) -> None:
         """Copies writes that reached a node's former domain to its current domain, and records an audit entry."""
         placement = find_node_placement(proposal, subject)
-        with (
-            reassign_on_change(proposal, placement.domain, subject, self.principal)
-            if placement
-            else nullcontext()
-        ):
+        with reassign_on_change(proposal, placement.domain, subject, self.principal) if placement else nullcontext():
             copied_count = copy_late_writes(proposal, subject)
         if copied_count:
             record = audit_pb2.AuditRecord(

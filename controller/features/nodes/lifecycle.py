@@ -22,13 +22,7 @@ from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, InvalidWrite, WrongState
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ATTESTATION,
-    INVENTORY,
-    LIFECYCLE,
-    NODE_SPEC,
-)
+from federation.events.aspects import ACTUAL_STATE, ATTESTATION, INVENTORY, LIFECYCLE, NODE_SPEC
 from souverix.v1 import lifecycle_pb2, node_pb2
 
 
@@ -50,11 +44,7 @@ class NodeLifecycle(ServicePart):
         transition = LifecycleTrigger(request.transition)
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
-            proposal, domain, subject = (
-                context.proposal,
-                location.placement.domain,
-                location.subject,
-            )
+            proposal, domain, subject = (context.proposal, location.placement.domain, location.subject)
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             inventory = INVENTORY.read(proposal, domain, subject) or INVENTORY.message()
@@ -108,9 +98,7 @@ class NodeLifecycle(ServicePart):
             raise InvalidWrite("a reason is required to reset an agent key", field="reason")
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
-            if not draft_key_release(
-                context, location.placement.domain, location.subject, request.reason
-            ):
+            if not draft_key_release(context, location.placement.domain, location.subject, request.reason):
                 raise WrongState(
                     f"{location.subject} has no pinned agent key to reset; the next key that its agent "
                     "presents will be pinned",
@@ -126,9 +114,7 @@ class NodeLifecycle(ServicePart):
         """
         if self._replica.credentials is None:
             return
-        key, spec = build_node_revocation(
-            context.proposal, domain, subject, reason, context.proposal.wall_ms
-        )
+        key, spec = build_node_revocation(context.proposal, domain, subject, reason, context.proposal.wall_ms)
         if self._state.authority.is_within(key.domain, self._own_domain):
             # A revocation is valid even if the master-of-record has not confirmed the isolation yet.
             context._replace(unconfirmed=False).write(*key, spec)
@@ -141,10 +127,7 @@ class NodeLifecycle(ServicePart):
         if self._replica.credentials is None:
             return
         principal, _ = certificate_owner(state_view, domain, subject)
-        start_s = (
-            decommission_start_ms(self._replica.histories.get_transitions(subject, LIFECYCLE))
-            // 1000
-        )
+        start_s = decommission_start_ms(self._replica.histories.get_transitions(subject, LIFECYCLE)) // 1000
         for issuer in self._replica.state.authority.get_path(domain) or (domain,):
             entry = self._replica.revocations.get_active(issuer, identity_subject(principal))
             if entry is not None and (entry.issued_before_s or 0) >= start_s:

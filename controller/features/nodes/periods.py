@@ -51,11 +51,7 @@ class StatePeriod:
 
     @classmethod
     async def read_at(
-        cls,
-        reader: HistoryReader,
-        keys: Iterable[Key],
-        time_ms: int,
-        shortcuts: ReportShortcuts | None = None,
+        cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int, shortcuts: ReportShortcuts | None = None
     ) -> StatePeriod:
         """Returns the period that contains `time_ms` (since the epoch). Raises `ReadLimitExceeded` or `LogError`."""
         period = cls(reader, shortcuts)
@@ -80,20 +76,14 @@ class StatePeriod:
         if self._previous_period is None:
             dots_to_undo = {key: write.dot for key, write in self.opening_writes.items()}
             period = StatePeriod(
-                self.reader,
-                self.shortcuts,
-                {**self.siblings},
-                {*self.missing_keys},
-                _last_writes={**self._last_writes},
+                self.reader, self.shortcuts, {**self.siblings}, {*self.missing_keys}, _last_writes={**self._last_writes}
             )
             changed_siblings = {key: self.siblings[key] for key in dots_to_undo}
             await period._rewind(changed_siblings, self.since.receive_ms, dots_to_undo)
             self._previous_period = period
         return self._previous_period
 
-    async def _rewind(
-        self, later_siblings: dict[Key, Siblings], time_ms: int, dots_to_undo: dict[Key, Dot]
-    ) -> None:
+    async def _rewind(self, later_siblings: dict[Key, Siblings], time_ms: int, dots_to_undo: dict[Key, Dot]) -> None:
         """Sets each key to its value as of `time_ms`, also undoing the writes identified by `dots_to_undo`."""
         reader = self.reader
         for index, (key, siblings) in enumerate(later_siblings.items()):
@@ -109,15 +99,9 @@ class StatePeriod:
             self.siblings[key] = writes
             self._last_writes.pop(key, None)
             if writes:
-                self._last_writes[key] = max(
-                    (self._get_position(key, write), write.dot) for write in writes
-                )
-        self.since = max(
-            (position for position, _ in self._last_writes.values()), default=START_OF_HISTORY
-        )
+                self._last_writes[key] = max((self._get_position(key, write), write.dot) for write in writes)
+        self.since = max((position for position, _ in self._last_writes.values()), default=START_OF_HISTORY)
 
     def _get_position(self, key: Key, write: Write) -> WritePosition:
         reader, ref = self.reader, EventRef(key, write.dot)
-        return WritePosition(
-            reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp)
-        )
+        return WritePosition(reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp))

@@ -17,11 +17,7 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
-from controller.features.nodes.basic_view import (
-    can_fill_basic_view,
-    fill_basic_view,
-    reduce_to_basic_view,
-)
+from controller.features.nodes.basic_view import can_fill_basic_view, fill_basic_view, reduce_to_basic_view
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
 from controller.features.nodes.watched_reachability import WatchedReachability
@@ -32,49 +28,23 @@ from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import ENTRIES, MANUFACTURERS
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
-from controller.fleet.lifecycle.stages import (
-    LifecycleStage,
-    LifecycleTrigger,
-    allowed_transitions,
-    get_lifecycle_stage,
-)
-from controller.fleet.revisions.history import (
-    HISTORY_COLLECTIONS,
-)
+from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, allowed_transitions, get_lifecycle_stage
+from controller.fleet.revisions.history import HISTORY_COLLECTIONS
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
-from controller.fleet.state_view import (
-    StateView,
-    find_node_placement,
-    set_duration,
-    set_time,
-)
+from controller.fleet.state_view import StateView, find_node_placement, set_duration, set_time
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
 from controller.fleet.trust_score import build_trust_message, fill_trust
 from controller.fleet.twin.compliance import Compliance
-from controller.fleet.twin.component_views import (
-    fill_target_versions,
-    target_versions,
-)
-from controller.fleet.twin.connectivity import (
-    explain_unknown,
-    get_reported_until_ms,
-    synced_ms,
-)
+from controller.fleet.twin.component_views import fill_target_versions, target_versions
+from controller.fleet.twin.connectivity import explain_unknown, get_reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.field_masks import apply_read_mask, apply_read_mask_in_place, check_mask
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.last_known import fill_drift_gauge_time
-from controller.fleet.twin.node import (
-    HISTORY_ASPECTS,
-    LocatedNode,
-    NodeCache,
-    compose_node,
-    fill_node,
-    find_node,
-)
+from controller.fleet.twin.node import HISTORY_ASPECTS, LocatedNode, NodeCache, compose_node, fill_node, find_node
 from controller.fleet.twin.supply_chain import fill_artifacts
 from controller.fleet.twin.updates import fill_last_known_good, fill_update_history
 from controller.readmodel.column_types import NEVER
@@ -87,12 +57,7 @@ from controller.readmodel.ordering import build_cursor, next_rows, parse_order, 
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
-from controller.rpc.history import (
-    compute_past_freshness,
-    parse_as_of_time_ms,
-    read_past_columns,
-    read_past_nodes,
-)
+from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_columns, read_past_nodes
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import DomainScope
@@ -138,9 +103,7 @@ class NodeReads(ServicePart):
         super().__init__(replica)
         self._node_cache = NodeCache()
 
-    async def get_node(
-        self, request: node_pb2.GetNodeRequest, caller: Caller
-    ) -> node_pb2.GetNodeResponse:
+    async def get_node(self, request: node_pb2.GetNodeRequest, caller: Caller) -> node_pb2.GetNodeResponse:
         """Returns a node. Supports point-in-time queries with `as_of_time`."""
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
@@ -151,9 +114,7 @@ class NodeReads(ServicePart):
             state_view = await read_past_nodes(self._replica, [subject], time_ms)
             freshness = compute_past_freshness(self._replica, state_view, time_ms)
             if (past_home := find_node_placement(state_view, subject)) is not None:
-                self._replica.authorizer.check_domain(
-                    method_for_request(request), caller, past_home.domain
-                )
+                self._replica.authorizer.check_domain(method_for_request(request), caller, past_home.domain)
         with_drift = _needs_drift(request.read_mask)
         node = build_full_node(state_view, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
@@ -162,9 +123,7 @@ class NodeReads(ServicePart):
             if with_drift:
                 self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)
-        transitions = allowed_transitions(
-            get_lifecycle_stage(LIFECYCLE.read(state_view, node.domain, subject))
-        )
+        transitions = allowed_transitions(get_lifecycle_stage(LIFECYCLE.read(state_view, node.domain, subject)))
         if get_lifecycle_stage(node.lifecycle) is LifecycleStage.DEGRADED:
             transitions = sorted({*transitions, LifecycleTrigger.RECOVER})
         return node_pb2.GetNodeResponse(
@@ -195,19 +154,14 @@ class NodeReads(ServicePart):
         count_pending = nodes.columns.pending_rollouts
         path = path_to(state, node.domain)
         if count_pending and any(
-            subject
-            for domain in path
-            for kind in ("runs", "jobs")
-            for subject in state.iter_subjects(domain, kind)
+            subject for domain in path for kind in ("runs", "jobs") for subject in state.iter_subjects(domain, kind)
         ):
             nodes.update_now([node.name])
             row = nodes.columns.ids.find_row(node.id)
             if row is not None and (pending := count_pending(np.array([row]), now_ms).item()):
                 node.connectivity.sync_debt.backlog.pending_rollouts = pending
 
-    async def list_nodes(
-        self, request: node_pb2.ListNodesRequest, caller: Caller
-    ) -> node_pb2.ListNodesResponse:
+    async def list_nodes(self, request: node_pb2.ListNodesRequest, caller: Caller) -> node_pb2.ListNodesResponse:
         """Returns a page of nodes. Supports point-in-time queries with `as_of_time`."""
         replica, query = self._replica, NodeQuery(self._replica, request)
         page = _NodePage(query, request)
@@ -227,9 +181,7 @@ class NodeReads(ServicePart):
         freshness = get_current_freshness(replica)
         snapshot = take_node_snapshot(replica, freshness, query.domains())
         is_outdated = replica.nodes.is_outdated if page.is_basic_view else None
-        reply = page.build_response(
-            replica.state, snapshot, freshness, self._node_cache.fill, is_outdated
-        )
+        reply = page.build_response(replica.state, snapshot, freshness, self._node_cache.fill, is_outdated)
         fill_read_model_lag(reply.read_model, read_model_lag)
         return reply
 
@@ -323,13 +275,9 @@ def build_full_node(
     versions = target_versions(desired_state.desired, node.spec.component_type, node.actual_state)
     fill_target_versions(node, versions)
     node.effective_desired_state.decided_by.update(sources_by_path(desired_state))
-    node.assigned_revisions.update(
-        {policy.name: policy.revision for policy in assignment.effective.policies}
-    )
+    node.assigned_revisions.update({policy.name: policy.revision for policy in assignment.effective.policies})
     node.steps.extend(describe_steps(state_view, node.domain, subject))
-    verdict = check_change_allowed(
-        state_view, location.placement.domain, subject, desired_state, freshness.now_ms
-    )
+    verdict = check_change_allowed(state_view, location.placement.domain, subject, desired_state, freshness.now_ms)
     if verdict.reasons:
         blocker = node.effective_desired_state.change_blocker
         blocker.reasons.extend(verdict.reasons)
@@ -337,9 +285,7 @@ def build_full_node(
             set_time(blocker.end_time, verdict.until_ms)
     for field, version in get_declared_versions(desired_state.desired).items():
         if supply_policy.admits(node.domain, version, field.component):
-            release = resolve_node_release(
-                supply_policy, node.domain, subject, field.component, version
-            )
+            release = resolve_node_release(supply_policy, node.domain, subject, field.component, version)
             reason = release.rejection if release else ""
         else:
             reason = supply_policy.coverage(node.domain, version, field.component).message
@@ -404,22 +350,18 @@ class NodeQuery(NodeSelector):
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         self.includes_drift = _needs_drift(request.read_mask)
 
-    def fill_from_summary(
-        self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness
-    ) -> None:
+    def fill_from_summary(self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness) -> None:
         """Fills in a node's target versions and drift summary, and removes its certificates to save space."""
         if node.HasField("agent_key") and node.agent_key.encryption_key.certificates:
             node.agent_key.encryption_key.ClearField("certificates")
         fill_target_versions(node, summary.target_versions)
         if not self.includes_drift:
             return
-        PendingUpdates(
-            summary.version_updates, summary.config_updates, summary.policy_updates
-        ).fill(node)
+        PendingUpdates(summary.version_updates, summary.config_updates, summary.policy_updates).fill(node)
         drift = node.drift
-        Compliance(
-            summary.compliance, summary.applying_policies, summary.rules, summary.violations
-        ).fill(drift.compliance)
+        Compliance(summary.compliance, summary.applying_policies, summary.rules, summary.violations).fill(
+            drift.compliance
+        )
         drift.state = summary.drift_state  # type: ignore[assignment]
         drift.score = summary.drift_score
         drift.drifting_object_count = summary.drift_objects
@@ -465,9 +407,7 @@ class _NodePage:
         nodes is built directly from the read model where possible.
         """
         match_mask = self._query.match_rows(snapshot)
-        rows = next_rows(
-            snapshot, match_mask, self._order, self._after, self._page.size + 1
-        ).tolist()
+        rows = next_rows(snapshot, match_mask, self._order, self._after, self._page.size + 1).tolist()
         reply = node_pb2.ListNodesResponse(
             total_size=int(np.count_nonzero(match_mask)),
             as_of_time=freshness.find_oldest_as_of_time(self._query.domains()),
@@ -476,9 +416,7 @@ class _NodePage:
             rows.pop()
             reply.next_page_token = self._token_after(snapshot, rows[-1])
         summaries = snapshot.columns.summaries(np.array(rows, np.int64))
-        trust_flags = (
-            [] if self.is_basic_view else snapshot.trust_concerns(np.array(rows, np.int64)).tolist()
-        )
+        trust_flags = [] if self.is_basic_view else snapshot.trust_concerns(np.array(rows, np.int64)).tolist()
         budget = PageBudget()
         for index, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
             node_id = snapshot.columns.ids.get_id(row)
@@ -486,11 +424,7 @@ class _NodePage:
             # Skip nodes that were deleted after the row was read.
             if summary is None:
                 continue
-            if (
-                is_outdated is not None
-                and not is_outdated(subject)
-                and can_fill_basic_view(summary, freshness)
-            ):
+            if is_outdated is not None and not is_outdated(subject) and can_fill_basic_view(summary, freshness):
                 node = reply.nodes.add()
                 fill_basic_view(node, node_id, summary, freshness)
             elif (location := find_node(state_view, subject)) is not None:
@@ -517,14 +451,7 @@ class _NodePage:
 class _NodeView:
     """The watch view of nodes, identified by subject. A resumed watch also reports nodes that are no longer visible."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        query: NodeQuery,
-        reachability: WatchedReachability,
-        *,
-        resumes: bool,
-    ) -> None:
+    def __init__(self, replica: Replica, query: NodeQuery, reachability: WatchedReachability, *, resumes: bool) -> None:
         self._replica = replica
         self._state = replica.state
         self._query = query
@@ -543,9 +470,7 @@ class _NodeView:
             # Unlike `NodeQuery.domains`, this includes deleted domains.
             domains = list(filter(self._query.covers_domain, self._state.authority.records))
             return chain.from_iterable(map(self._iter_nodes, domains))
-        snapshot = take_node_snapshot(
-            self._replica, get_current_freshness(self._replica), self._query.domains()
-        )
+        snapshot = take_node_snapshot(self._replica, get_current_freshness(self._replica), self._query.domains())
         rows = np.flatnonzero(self._query.match_rows(snapshot))
         return chain(nodes.columns.subjects(rows), pending_nodes)
 
@@ -555,10 +480,7 @@ class _NodeView:
             if any(map(self._query.covers_domain, self._state.domains_of_subject.get(subject, ()))):
                 yield subject
         # A node also shows its domain's authority, and the data that a downstream domain withholds.
-        own_domain, is_within = (
-            self._replica.config.controller.domain,
-            self._state.authority.is_within,
-        )
+        own_domain, is_within = (self._replica.config.controller.domain, self._state.authority.is_within)
         roots = {
             key.domain
             for key in applied.select_keys(AUTHORITY, DOMAIN_SPEC)
@@ -591,9 +513,7 @@ class _NodeView:
         return chain.from_iterable(map(self._iter_nodes, domains))
 
     def _list_watched_domains(self, roots: Iterable[str]) -> list[str]:
-        domains = {
-            domain for root in set(roots) for domain in self._state.authority.list_subtree(root)
-        }
+        domains = {domain for root in set(roots) for domain in self._state.authority.list_subtree(root)}
         return sorted(filter(self._query.covers_domain, domains))
 
     def _iter_nodes(self, domain: str) -> Iterator[str]:
@@ -648,9 +568,7 @@ class _NodeView:
             self.prepare([item])
         return self._prepared.pop(item, None)
 
-    def explain_removal(
-        self, reply: node_pb2.WatchNodesResponse, is_visible: DomainVisibility
-    ) -> None:
+    def explain_removal(self, reply: node_pb2.WatchNodesResponse, is_visible: DomainVisibility) -> None:
         """Fills in why a node is no longer visible."""
         placement = find_node_placement(self._state, reply.deleted)
         if placement is not None and not self._query.covers_domain(placement.domain):
@@ -681,6 +599,4 @@ def _fill_trust_from_summary(node: node_pb2.Node, summary: NodeSummary, concerns
 def _needs_drift(mask: Any) -> bool:
     """Returns whether a read mask selects drift or any field that is derived from drift."""
     drift_dependent_fields = ("*", "drift", "connectivity", "last_known_good")
-    return not mask.paths or any(
-        path.partition(".")[0] in drift_dependent_fields for path in mask.paths
-    )
+    return not mask.paths or any(path.partition(".")[0] in drift_dependent_fields for path in mask.paths)

@@ -43,10 +43,7 @@ class Reconnects(ServicePart):
         }
         deferred_count = self._link_manager.admission.waiting
         return paginate(
-            request,
-            sorted(replays),
-            lambda node: _to_reconnect_message(replays[node]),
-            deferred_nodes=deferred_count,
+            request, sorted(replays), lambda node: _to_reconnect_message(replays[node]), deferred_nodes=deferred_count
         )
 
 

@@ -29,9 +29,7 @@ class ReportShortcuts:
         #: The earliest known report of a sequence, by a later report. The least recently used entry is first.
         self._starts: dict[EventRef, Dot] = {}
 
-    async def skip_repeats(
-        self, reader: HistoryReader, key: Key, report: Write[ActualState]
-    ) -> Write[ActualState]:
+    async def skip_repeats(self, reader: HistoryReader, key: Key, report: Write[ActualState]) -> Write[ActualState]:
         """Returns an earlier report since which the updates have not changed, or else `report` itself.
 
         Raises `ReadLimitExceeded` or `LogError`.
@@ -61,9 +59,7 @@ class ReportShortcuts:
         if report.event().HasField("moved_from"):
             return None
         missing_before = reader.missing_count
-        writes = await read_past_siblings(
-            reader, key, reader.time_ms(ref) or 0, (report,), report.dot
-        )
+        writes = await read_past_siblings(reader, key, reader.time_ms(ref) or 0, (report,), report.dot)
         return writes[0] if len(writes) == 1 and reader.missing_count == missing_before else None
 
 

@@ -13,13 +13,7 @@ from controller.fleet.lifecycle.updates import display_lifecycle, format_update
 from controller.fleet.state_view import StateView, is_retired, summarize_names, timestamp
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ATTESTATION,
-    LIFECYCLE,
-    LINK_STATE,
-    LOCAL_EVENT,
-)
+from federation.events.aspects import ACTUAL_STATE, ATTESTATION, LIFECYCLE, LINK_STATE, LOCAL_EVENT
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
@@ -68,9 +62,7 @@ class HistoricalNode:
     @property
     def is_drift_unknown(self) -> bool:
         """Whether an input to the drift computation is no longer in the event log, or its domain is retired."""
-        if self.location is not None and is_retired(
-            self.state_view, self.location.placement.domain
-        ):
+        if self.location is not None and is_retired(self.state_view, self.location.placement.domain):
             return True
         return any(aspect not in _NON_DRIFT_ASPECTS for aspect in self.missing_aspects)
 
@@ -97,25 +89,15 @@ def compare_drift(old: NodeDrift | None, new: NodeDrift) -> Iterator[TimelineEve
     yield TimelineEvent(
         previous_state=enum_name(drift_pb2.DriftState.DESCRIPTOR, previous_state),
         state=enum_name(drift_pb2.DriftState.DESCRIPTOR, new.state),
-        text="; ".join(
-            f"{label}: {summarize_names(names, MAX_LISTED)}"
-            for label, names in fields.items()
-            if names
-        ),
+        text="; ".join(f"{label}: {summarize_names(names, MAX_LISTED)}" for label, names in fields.items() if names),
     )
 
 
 def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     """Yields an event if the drift state differs between two consecutive states of a node."""
-    if (
-        new.location is None
-        and old.drifts
-        and (state := old.drifts[-1].state) != drift_pb2.DRIFT_STATE_UNKNOWN
-    ):
+    if new.location is None and old.drifts and (state := old.drifts[-1].state) != drift_pb2.DRIFT_STATE_UNKNOWN:
         yield TimelineEvent(
-            previous_state=enum_name(drift_pb2.DriftState.DESCRIPTOR, state),
-            state="UNKNOWN",
-            text="deleted or moved",
+            previous_state=enum_name(drift_pb2.DriftState.DESCRIPTOR, state), state="UNKNOWN", text="deleted or moved"
         )
     elif new.drifts and not old.is_drift_unknown:
         yield from compare_drift(old.drifts[-1] if old.drifts else None, new.drifts[0])
@@ -128,9 +110,7 @@ def find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) 
         return None
     if write.event().HasField("moved_from"):
         return write if aspect == LINK_STATE and _has_mode_changed(old, new) else None
-    previous_write = old.state_view.winner(
-        Key(new.location.placement.domain, write.subject, aspect)
-    )
+    previous_write = old.state_view.winner(Key(new.location.placement.domain, write.subject, aspect))
     return None if previous_write is not None and previous_write.dot == write.dot else write
 
 
@@ -155,27 +135,21 @@ def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str)
 def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     """Yields an event if a lifecycle transition or a component update changed the node's phase or stage."""
     old_lifecycle, new_lifecycle = (
-        None
-        if lifecycle_record is None
-        else display_lifecycle(lifecycle_record, node.value(ACTUAL_STATE))
+        None if lifecycle_record is None else display_lifecycle(lifecycle_record, node.value(ACTUAL_STATE))
         for node, lifecycle_record in ((old, old.value(LIFECYCLE)), (new, new.value(LIFECYCLE)))
     )
     if new_lifecycle is None:
         return
     if (write := find_new_write(old, new, LIFECYCLE)) is not None:
         event = _build_transition_event(new, write, "phase")
-        event.text = "; ".join(
-            filter(None, dict.fromkeys((new_lifecycle.state, event.text, new_lifecycle.reason)))
-        )
+        event.text = "; ".join(filter(None, dict.fromkeys((new_lifecycle.state, event.text, new_lifecycle.reason))))
     elif (
         old_lifecycle is not None
         and old_lifecycle.phase != new_lifecycle.phase
         and ACTUAL_STATE not in old.missing_aspects
     ):
         is_derived = new_lifecycle != new.value(LIFECYCLE)
-        event = TimelineEvent(
-            text=new_lifecycle.reason if is_derived else "no updates are in progress"
-        )
+        event = TimelineEvent(text=new_lifecycle.reason if is_derived else "no updates are in progress")
     else:
         return
     event.state = enum_field_name(new_lifecycle, "phase")
@@ -184,16 +158,12 @@ def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
     yield event
 
 
-def _derive_connectivity_events(
-    old: HistoricalNode, new: HistoricalNode
-) -> Iterator[TimelineEvent]:
+def _derive_connectivity_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     if (write := find_new_write(old, new, LINK_STATE)) is not None:
         event = _build_transition_event(new, write, "mode")
         if write.event().HasField("moved_from"):
             # A copy keeps the timestamp of the original write, which can be much older than the move.
-            event.event_time.CopyFrom(
-                timestamp(min(write.body().since.ToMilliseconds(), new.since_ms))
-            )
+            event.event_time.CopyFrom(timestamp(min(write.body().since.ToMilliseconds(), new.since_ms)))
         yield event
 
 
@@ -220,16 +190,11 @@ def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[
     old_updates, new_updates = (
         {}
         if report is None
-        else {
-            component.name: started_updates(component)[:MAX_UPDATES]
-            for component in report.components
-        }
+        else {component.name: started_updates(component)[:MAX_UPDATES] for component in report.components}
         for report in (old.value(ACTUAL_STATE), new.value(ACTUAL_STATE))
     )
     for name in sorted({*old_updates, *new_updates}):
-        for update, state, time in _compare_updates(
-            old_updates.get(name, []), new_updates.get(name, [])
-        ):
+        for update, state, time in _compare_updates(old_updates.get(name, []), new_updates.get(name, [])):
             reason = f": {update.reason}" if update.reason and state != "STARTED" else ""
             text = format_update(name, update) + reason
             yield TimelineEvent(component=name, state=state, text=text, event_time=time)
@@ -242,13 +207,9 @@ def _compare_updates(
     first.
     """
     finished_start_times = [
-        old_update.start_time
-        for old_update in old_updates
-        if old_update.state not in OPEN_UPDATE_STATES
+        old_update.start_time for old_update in old_updates if old_update.state not in OPEN_UPDATE_STATES
     ]
-    running_updates = [
-        old_update for old_update in old_updates if old_update.state in OPEN_UPDATE_STATES
-    ]
+    running_updates = [old_update for old_update in old_updates if old_update.state in OPEN_UPDATE_STATES]
     current_start_times = [current.start_time for current in new_updates]
     # A report includes only a few updates. An entry listed after all known entries is an old update that has
     # reappeared.
@@ -288,18 +249,10 @@ class TimelineSource(NamedTuple):
 
 #: Effects are listed before their causes, because timelines are ordered newest first.
 TIMELINE_SOURCES: Final = {
-    history_pb2.EVENT_KIND_DRIFT: TimelineSource(
-        {*NODE_ASPECTS} - {*_NON_DRIFT_ASPECTS}, _derive_drift_events
-    ),
-    history_pb2.EVENT_KIND_PHASE: TimelineSource(
-        (LIFECYCLE, ACTUAL_STATE), _derive_phase_events, LIFECYCLE
-    ),
+    history_pb2.EVENT_KIND_DRIFT: TimelineSource({*NODE_ASPECTS} - {*_NON_DRIFT_ASPECTS}, _derive_drift_events),
+    history_pb2.EVENT_KIND_PHASE: TimelineSource((LIFECYCLE, ACTUAL_STATE), _derive_phase_events, LIFECYCLE),
     history_pb2.EVENT_KIND_UPDATE: TimelineSource((ACTUAL_STATE,), _derive_update_events),
-    history_pb2.EVENT_KIND_ATTESTATION: TimelineSource(
-        (ATTESTATION,), _derive_attestation_events, ATTESTATION
-    ),
+    history_pb2.EVENT_KIND_ATTESTATION: TimelineSource((ATTESTATION,), _derive_attestation_events, ATTESTATION),
     history_pb2.EVENT_KIND_LOCAL: TimelineSource((LOCAL_EVENT,), _derive_local_events, LOCAL_EVENT),
-    history_pb2.EVENT_KIND_CONNECTIVITY: TimelineSource(
-        (LINK_STATE,), _derive_connectivity_events, LINK_STATE
-    ),
+    history_pb2.EVENT_KIND_CONNECTIVITY: TimelineSource((LINK_STATE,), _derive_connectivity_events, LINK_STATE),
 }

@@ -15,13 +15,7 @@ from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
-from controller.fleet.twin.fields import (
-    check_desired_state,
-    check_id,
-    check_node_spec,
-    check_text,
-    parse_resource_id,
-)
+from controller.fleet.twin.fields import check_desired_state, check_id, check_node_spec, check_text, parse_resource_id
 from controller.fleet.twin.last_known import fill_drift_gauge_time
 from controller.fleet.twin.node import LocatedNode, compute_node_etag, fill_node, find_node
 from controller.replica.node_rules import (
@@ -66,23 +60,17 @@ class NodeWrite(NamedTuple):
 class NodeWrites(ServicePart):
     """Implements the RPCs that write a single node."""
 
-    async def create_node(
-        self, request: node_pb2.CreateNodeRequest, caller: Caller
-    ) -> node_pb2.CreateNodeResponse:
+    async def create_node(self, request: node_pb2.CreateNodeRequest, caller: Caller) -> node_pb2.CreateNodeResponse:
         """Creates a node."""
         creation = prepare_create(self._replica, request, caller, request.request_id)
         return await write_node(self._replica, creation, caller)
 
-    async def update_node(
-        self, request: node_pb2.UpdateNodeRequest, caller: Caller
-    ) -> node_pb2.UpdateNodeResponse:
+    async def update_node(self, request: node_pb2.UpdateNodeRequest, caller: Caller) -> node_pb2.UpdateNodeResponse:
         """Updates a node's spec, desired state, or both."""
         update = prepare_update(self._replica, request, caller)
         return await write_node(self._replica, update, caller)
 
-    async def delete_node(
-        self, request: node_pb2.DeleteNodeRequest, caller: Caller
-    ) -> node_pb2.DeleteNodeResponse:
+    async def delete_node(self, request: node_pb2.DeleteNodeRequest, caller: Caller) -> node_pb2.DeleteNodeResponse:
         """Deletes a node."""
         check_text(request.reason, "reason")
 
@@ -94,9 +82,7 @@ class NodeWrites(ServicePart):
         deletion = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
 
-    async def move_node(
-        self, request: node_pb2.MoveNodeRequest, caller: Caller
-    ) -> node_pb2.MoveNodeResponse:
+    async def move_node(self, request: node_pb2.MoveNodeRequest, caller: Caller) -> node_pb2.MoveNodeResponse:
         """Moves a node to another domain. The master-of-record of the domains' common ancestor performs the write.
 
         Raises `InvalidWrite` if the node is already in the target domain.
@@ -127,22 +113,16 @@ class NodeWrites(ServicePart):
         move = prepare_change(self._replica, request, caller, decide)
         is_retry = (caller.principal, request.request_id) in state.requests
         if move.domain == target_domain and not is_retry:
-            raise InvalidWrite(
-                f"{move.subject} is already in domain {target_domain}", field="domain"
-            )
+            raise InvalidWrite(f"{move.subject} is already in domain {target_domain}", field="domain")
         check_domain(state, target_domain)
         move = move._replace(domain=common_ancestor(state.authority, move.domain, target_domain))
         return await write_node(self._replica, move, caller)
 
-    async def waive_drift(
-        self, request: node_pb2.WaiveDriftRequest, caller: Caller
-    ) -> node_pb2.WaiveDriftResponse:
+    async def waive_drift(self, request: node_pb2.WaiveDriftRequest, caller: Caller) -> node_pb2.WaiveDriftResponse:
         """Adds a waiver that accepts the drift in one field of a node."""
         check_text(request.field, "field", MAX_FIELD_BYTES)
         check_text(request.reason, "reason")
-        expire_ms = (
-            request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
-        )
+        expire_ms = request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
             now_ms = self._replica.steady_clock.now_ms()
@@ -156,9 +136,7 @@ class NodeWrites(ServicePart):
             )
             drift = DriftAnalyzer(context.proposal, now_ms).compute_drift(location)
             differences = [*drift.objects, *(item for item, _ in drift.waived)]
-            drift_waivers = DRIFT_WAIVER.read(
-                context.proposal, location.placement.domain, location.subject
-            )
+            drift_waivers = DRIFT_WAIVER.read(context.proposal, location.placement.domain, location.subject)
             actual_values = {item.field: item.actual for item in differences}
             waivers = with_waiver(drift_waivers, waiver, actual_values, now_ms)
             context.write(location.placement.domain, location.subject, DRIFT_WAIVER, waivers)
@@ -174,12 +152,8 @@ class NodeWrites(ServicePart):
             raise InvalidField("field", "is required to identify the waiver")
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
-            drift_waivers = DRIFT_WAIVER.read(
-                context.proposal, location.placement.domain, location.subject
-            )
-            waivers = without_waiver(
-                drift_waivers, request.field, self._replica.steady_clock.now_ms()
-            )
+            drift_waivers = DRIFT_WAIVER.read(context.proposal, location.placement.domain, location.subject)
+            waivers = without_waiver(drift_waivers, request.field, self._replica.steady_clock.now_ms())
             context.write(location.placement.domain, location.subject, DRIFT_WAIVER, waivers)
 
         change = prepare_change(self._replica, request, caller, decide)
@@ -187,11 +161,7 @@ class NodeWrites(ServicePart):
 
 
 def prepare_create(
-    replica: Replica,
-    request: node_pb2.CreateNodeRequest,
-    caller: Caller,
-    request_id: str,
-    batch_index: int = 0,
+    replica: Replica, request: node_pb2.CreateNodeRequest, caller: Caller, request_id: str, batch_index: int = 0
 ) -> NodeWrite:
     """Validates a create request and prepares its write. Raises `InvalidWrite`.
 
@@ -223,9 +193,7 @@ def prepare_create(
     return NodeWrite(subject, domain, request, decide)
 
 
-def prepare_update(
-    replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller
-) -> NodeWrite:
+def prepare_update(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller) -> NodeWrite:
     """Validates an update request and prepares its write. Raises `InvalidWrite` or `NotFound`."""
     node, desired_state = request.node, request.node.desired_state
     masks = split_update_mask(request, node, "spec", "desired_state")
@@ -234,16 +202,13 @@ def prepare_update(
         if "target_version" in desired_mask.paths:
             raise InvalidField(
                 "update_mask",
-                "includes the read-only field 'desired_state.target_version'; update "
-                "desired_state.components instead",
+                "includes the read-only field 'desired_state.target_version'; update desired_state.components instead",
             )
         check_desired_state(desired_state)
 
     def decide(context: WriteContext, location: LocatedNode) -> None:
         domain, subject = location.placement.domain, location.subject
-        with reassign_on_change(
-            context.proposal, domain, subject, context.principal, context.unconfirmed
-        ):
+        with reassign_on_change(context.proposal, domain, subject, context.principal, context.unconfirmed):
             if spec_mask is not None:
                 old_spec = NODE_SPEC.read(context.proposal, domain, subject) or node_pb2.NodeSpec()
                 spec = apply_update_mask(spec_mask, old_spec, node.spec)
@@ -256,10 +221,7 @@ def prepare_update(
 
 
 def prepare_change(
-    replica: Replica,
-    request: Any,
-    caller: Caller,
-    decide: Callable[[WriteContext, LocatedNode], None],
+    replica: Replica, request: Any, caller: Caller, decide: Callable[[WriteContext, LocatedNode], None]
 ) -> NodeWrite:
     """Prepares a write to an existing node. Raises `InvalidWrite` or `NotFound`.
 
@@ -288,9 +250,7 @@ def prepare_change(
     return NodeWrite(subject, domain, request, check_and_decide)
 
 
-async def write_node(
-    replica: Replica, change: NodeWrite, caller: Caller, *, with_drift: bool = False
-) -> Any:
+async def write_node(replica: Replica, change: NodeWrite, caller: Caller, *, with_drift: bool = False) -> Any:
     """Commits a prepared node write and returns the RPC response. Propagates errors from `write`.
 
     Args:
@@ -316,27 +276,16 @@ async def write_node(
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
             fill_drift_gauge_time(reply.node, freshness, has_limits=drift.has_limits)
 
-    return await write(
-        replica,
-        change.request,
-        caller,
-        change.domain,
-        change.subject,
-        change.decide,
-        fill_reply,
-    )
+    return await write(replica, change.request, caller, change.domain, change.subject, change.decide, fill_reply)
 
 
 def _check_not_updating(state_view: StateView, location: LocatedNode) -> None:
     """Raises `WrongState` if a rollout is updating the node. Moving it would free its disruption budget slot
     too early.
     """
-    step = find_step_in_progress(
-        read_assignment(state_view, location.placement.domain, location.subject)
-    )
+    step = find_step_in_progress(read_assignment(state_view, location.placement.domain, location.subject))
     if step is not None:
         raise WrongState(
-            f"cannot move {location.subject} while {step.source} is updating it; retry when the update "
-            "has finished",
+            f"cannot move {location.subject} while {step.source} is updating it; retry when the update has finished",
             subject=location.subject,
         )

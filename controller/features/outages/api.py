@@ -11,12 +11,7 @@ from controller.features.audit.reading import AuditCursor, parse_cursor
 from controller.features.outages.consequences import add_consequences
 from controller.features.outages.decisions import DecisionReader
 from controller.features.outages.history import LinkHistory
-from controller.features.outages.periods import (
-    NEVER,
-    OutagePeriod,
-    find_outage_events,
-    has_delayed_events,
-)
+from controller.features.outages.periods import NEVER, OutagePeriod, find_outage_events, has_delayed_events
 from controller.features.peers.api import ControllerService
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import parse_resource_id
@@ -35,9 +30,7 @@ MAX_SCANNED_EVENTS = 2_000
 #: Maximum number of names listed in a gap message.
 MAX_LISTED_NAMES = 5
 
-TRUNCATED_MESSAGE = (
-    "earlier outages are not shown: their records were pruned or exceed the read limit"
-)
+TRUNCATED_MESSAGE = "earlier outages are not shown: their records were pruned or exceed the read limit"
 
 
 class OutageService(ServicePart):
@@ -60,17 +53,11 @@ class OutageService(ServicePart):
             if not (request.unplanned and period.is_planned)
         }
         gaps = [TRUNCATED_MESSAGE] if history.is_truncated else []
-        recorder = (
-            self._state.authority.find_domain_served_by(history.hop.near) or history.hop.domain
-        )
+        recorder = self._state.authority.find_domain_served_by(history.hop.near) or history.hop.domain
         if get_current_freshness(self._replica).unreachable_domains([recorder]):
             gaps.append(f"recent outages may be missing because {history.hop.near} is unreachable")
         return paginate(
-            request,
-            periods,
-            lambda key: history.build_message(periods[key]),
-            gaps=gaps,
-            total_size=len(periods),
+            request, periods, lambda key: history.build_message(periods[key]), gaps=gaps, total_size=len(periods)
         )
 
     async def explain_outage(
@@ -83,22 +70,14 @@ class OutageService(ServicePart):
         history, period = await self._find_outage(domain, time_ms)
         tree, has_role = self._state.authority, self._replica.authorizer.allows
         ancestors = set(tree.get_path(domain) or ()) - {domain}
-        hidden_ancestors = {
-            ancestor for ancestor in ancestors if not has_role(Role.AUDITOR, caller, ancestor)
-        }
+        hidden_ancestors = {ancestor for ancestor in ancestors if not has_role(Role.AUDITOR, caller, ancestor)}
         event_ranges = {}
         for stream, stream_state in list(self._state.streams.items()):
-            is_relevant = stream.domain in ancestors - hidden_ancestors or tree.is_within(
-                stream.domain, domain
-            )
+            is_relevant = stream.domain in ancestors - hidden_ancestors or tree.is_within(stream.domain, domain)
             if is_relevant and stream.lane not in (Lane.TELEMETRY, Lane.LOCAL):
                 remote_controller, is_link_endpoint = history.hop.far, history.is_link_endpoint
                 event_ranges[stream] = find_outage_events(
-                    period,
-                    stream,
-                    stream_state,
-                    remote_controller,
-                    is_link_endpoint=is_link_endpoint,
+                    period, stream, stream_state, remote_controller, is_link_endpoint=is_link_endpoint
                 )
                 await asyncio.sleep(0)
         reply = outage_pb2.ExplainOutageResponse(
@@ -108,9 +87,7 @@ class OutageService(ServicePart):
         budget = PageBudget()
         if after is None:
             subtree_events = {
-                stream: sequences
-                for stream, sequences in event_ranges.items()
-                if stream.domain not in ancestors
+                stream: sequences for stream, sequences in event_ranges.items() if stream.domain not in ancestors
             }
             await add_consequences(reply, self._state, subtree_events, budget)
             if history.is_link_endpoint and has_role(Role.VIEWER, caller, history.hop.domain):
@@ -119,14 +96,8 @@ class OutageService(ServicePart):
         decisions = DecisionReader(self._replica, domain, history.hop.domain, event_ranges)
         if last_cursor := await _add_decisions(reply, decisions, after, page.size, budget):
             # Tie the next page to the same outage, even if another outage starts in the meantime.
-            time_ms = (
-                period.start_ms
-                if period.end_ms != NEVER
-                else get_current_freshness(self._replica).now_ms
-            )
-            reply.next_page_token = page.token(
-                f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.encode()}"
-            )
+            time_ms = period.start_ms if period.end_ms != NEVER else get_current_freshness(self._replica).now_ms
+            reply.next_page_token = page.token(f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.encode()}")
         if decisions.reader.missing_count:
             reply.gaps.append(
                 "some events are missing because they were pruned from the log or written by a newer release"
@@ -146,11 +117,7 @@ class OutageService(ServicePart):
             for period in await history.read_periods(time_ms):
                 if period.start_ms <= time_ms:
                     return history, period
-            cause = (
-                TRUNCATED_MESSAGE
-                if history.is_truncated
-                else f"see souverixctl get outages {domain}"
-            )
+            cause = TRUNCATED_MESSAGE if history.is_truncated else f"see souverixctl get outages {domain}"
         time_clause = "" if time_ms == NEVER else " at or before the given time"
         raise NotFound(f"no outage found for {domain}{time_clause}; {cause}", domain=domain)
 
@@ -164,21 +131,13 @@ class OutageService(ServicePart):
         """Yields the reasons why a report may be incomplete."""
         near_end, far_end, _ = history.hop
         # An outage ends only after the far controller's own events have arrived.
-        synced_domains = (
-            self._state.authority.find_domains_represented_by(far_end)
-            if history.is_link_endpoint
-            else ()
-        )
+        synced_domains = self._state.authority.find_domains_represented_by(far_end) if history.is_link_endpoint else ()
         other_domains = {stream.domain for stream in event_ranges}.difference(synced_domains)
-        disconnected_since = get_current_freshness(self._replica).unreachable_domains(
-            sorted(other_domains)
-        )
+        disconnected_since = get_current_freshness(self._replica).unreachable_domains(sorted(other_domains))
         if period.end_ms == NEVER:
             cause = "the link is between syncs" if period.is_planned else "the outage is ongoing"
             yield f"{cause}, so changes made at {far_end} or on its side of the link may be missing"
-        elif stale_domains := {
-            domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms
-        }:
+        elif stale_domains := {domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms}:
             yield (
                 f"changes in {_format_names(stale_domains)} may be missing because they have not been synced up to the "
                 "end of the outage"

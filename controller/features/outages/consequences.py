@@ -52,9 +52,7 @@ async def add_consequences(
     unconfirmed_resources = {
         audit_resource_name(key.domain, key.subject)
         for stream, sequences in event_ranges.items()
-        async for key, sequence in _iterate_cooperatively(
-            state.confirmations.unconfirmed.get(stream, {}).items()
-        )
+        async for key, sequence in _iterate_cooperatively(state.confirmations.unconfirmed.get(stream, {}).items())
         if sequence in sequences
     }
     consequences.unconfirmed_resources.extend(sorted(unconfirmed_resources)[:MAX_LISTED])
@@ -69,19 +67,13 @@ async def add_consequences(
             reply.gaps.append(f"only {listed_count} of {total} {noun} are shown")
 
 
-async def _find_conflicts(
-    state: FederationState, event_ranges: Mapping[StreamId, range]
-) -> list[str]:
+async def _find_conflicts(state: FederationState, event_ranges: Mapping[StreamId, range]) -> list[str]:
     """Returns the IDs of the conflicts that involve any of `event_ranges`, open conflicts first."""
     matches = [
         (state.conflicts.open_keys.get(key) != conflict_id, conflict_id)
-        async for conflict_id, (key, write) in _iterate_cooperatively(
-            state.conflicts.recorded.items()
-        )
+        async for conflict_id, (key, write) in _iterate_cooperatively(state.conflicts.recorded.items())
         if any(
-            _contains_event(
-                event_ranges, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence
-            )
+            _contains_event(event_ranges, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence)
             for sibling in write.body_as(CONFLICT).siblings
         )
     ]
@@ -95,9 +87,7 @@ async def _find_undelivered_commands(
         async for subject in _iterate_cooperatively(state.iter_subjects(domain, "commands")):
             key = Key(domain, subject, COMMAND)
             write = state.winner(key)
-            if write is None or not _contains_event(
-                event_ranges, key, write.origin, write.sequence
-            ):
+            if write is None or not _contains_event(event_ranges, key, write.origin, write.sequence):
                 continue
             command, counts = write.body(), Counter[str]()
             async for node in _iterate_cooperatively(command.nodes):
@@ -107,9 +97,7 @@ async def _find_undelivered_commands(
                 yield outage_pb2.UndeliveredCommand(name=subject, domain=domain, deliveries=counts)
 
 
-def _contains_event(
-    event_ranges: Mapping[StreamId, range], key: Key, origin: Origin, sequence: int
-) -> bool:
+def _contains_event(event_ranges: Mapping[StreamId, range], key: Key, origin: Origin, sequence: int) -> bool:
     return sequence in event_ranges.get(StreamId(key.domain, origin, key.aspect.lane), ())
 
 

@@ -35,9 +35,7 @@ class DecisionReader:
     `link_domain` is the domain at the child end of the failed link.
     """
 
-    def __init__(
-        self, replica: Replica, domain: str, link_domain: str, events: Mapping[StreamId, range]
-    ) -> None:
+    def __init__(self, replica: Replica, domain: str, link_domain: str, events: Mapping[StreamId, range]) -> None:
         self.reader = HistoryReader(replica)
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
@@ -46,27 +44,18 @@ class DecisionReader:
     def candidates(self, after: AuditCursor | None) -> Iterator[AuditCursor]:
         """Yields the positions of events that may be auditable changes, newest first, without reading the log."""
         tree = self._state.authority
-        upstream_controllers = {*tree.controllers_on_path(self._own_domain)} - {
-            self._state.controller
-        }
+        upstream_controllers = {*tree.controllers_on_path(self._own_domain)} - {self._state.controller}
         streams = (
             stream
             for stream in self._events
             if stream.lane
-            in (
-                (Lane.CONTROL, Lane.STATE)
-                if stream.origin.controller in upstream_controllers
-                else (Lane.AUDIT,)
-            )
+            in ((Lane.CONTROL, Lane.STATE) if stream.origin.controller in upstream_controllers else (Lane.AUDIT,))
         )
         return heapq.merge(
-            *(self._stream_candidates(stream_id, after) for stream_id in streams),
-            key=lambda cursor: cursor.sort_key,
+            *(self._stream_candidates(stream_id, after) for stream_id in streams), key=lambda cursor: cursor.sort_key
         )
 
-    def _stream_candidates(
-        self, stream: StreamId, after: AuditCursor | None
-    ) -> Iterator[AuditCursor]:
+    def _stream_candidates(self, stream: StreamId, after: AuditCursor | None) -> Iterator[AuditCursor]:
         """Yields the positions of one stream's events that may be auditable changes, newest first."""
         stream_state, sequences = self._state.streams[stream], self._events[stream][::-1]
         index = stream_state.index
@@ -80,17 +69,13 @@ class DecisionReader:
 
         if after is not None:
             sequences = sequences[
-                bisect_right(
-                    sequences, after.sort_key, key=lambda candidate: cursor(candidate).sort_key
-                ) :
+                bisect_right(sequences, after.sort_key, key=lambda candidate: cursor(candidate).sort_key) :
             ]
         while sequences:
             if stream.lane is Lane.STATE:  # Skip event runs that contain only node reports.
                 later_count = declarations_after(index.last_sequence(index.find_run(sequences[0])))
                 skip_count = bisect_left(
-                    sequences,
-                    later_count + 1,
-                    key=lambda candidate: declarations_after(candidate - 1),
+                    sequences, later_count + 1, key=lambda candidate: declarations_after(candidate - 1)
                 )
                 sequences = sequences[skip_count:]
             yield from map(cursor, sequences[:1])
@@ -117,12 +102,8 @@ class DecisionReader:
         if entry is None or not (is_derived or _is_change(entry.record)):
             return None
         record = entry.record
-        names = {change.resource or record.resource for change in record.changes} or {
-            record.resource
-        }
-        if not (
-            tree.is_within(stream.domain, self._domain) or any(map(self._affects_subtree, names))
-        ):
+        names = {change.resource or record.resource for change in record.changes} or {record.resource}
+        if not (tree.is_within(stream.domain, self._domain) or any(map(self._affects_subtree, names))):
             return None
         writer_domain = tree.find_domain_served_by(stream.origin.controller) or stream.domain
         is_upstream = not tree.is_within(writer_domain, self._link_domain)
@@ -157,22 +138,15 @@ class DecisionReader:
             justification=getattr(body, "reason", ""),
         )
         # Do not read values from a node's former domain, where the caller may have no role.
-        earlier_events = [
-            await self.reader.read_event(ref) if ref.key == key else None for ref in predecessors
-        ]
+        earlier_events = [await self.reader.read_event(ref) if ref.key == key else None for ref in predecessors]
         writes = [event.write for event in earlier_events if event is not None]
         is_old_value_known = len(writes) == len(earlier_events)
         old_value = (
-            pick_winner(key, merge_writes(writes), self._state.rank).body()
-            if writes and is_old_value_known
-            else None
+            pick_winner(key, merge_writes(writes), self._state.rank).body() if writes and is_old_value_known else None
         )
         changes = changes_between(aspect, old_value, body)
         add_changes(
-            record,
-            changes
-            if is_old_value_known
-            else ((field, "(unknown)", value) for field, _, value in changes),
+            record, changes if is_old_value_known else ((field, "(unknown)", value) for field, _, value in changes)
         )
         return audit_pb2.AuditEntry(
             domain=key.domain,

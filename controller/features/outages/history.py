@@ -5,13 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from controller.features.outages.periods import (
-    NEVER,
-    LinkRecord,
-    OutagePeriod,
-    derive_periods,
-    merge_periods,
-)
+from controller.features.outages.periods import NEVER, LinkRecord, OutagePeriod, derive_periods, merge_periods
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.hops import Hop, get_controller_chain, get_link_key, is_manual
 from controller.readmodel.lineage import head_refs
@@ -28,9 +22,7 @@ class LinkHistory:
         self._replica = replica
         self._controller, self._parent = controller, parent
         is_downstream = replica.state.authority.is_within(replica.config.controller.domain, domain)
-        self.hop = (
-            Hop(controller, parent, domain) if is_downstream else Hop(parent, controller, domain)
-        )
+        self.hop = Hop(controller, parent, domain) if is_downstream else Hop(parent, controller, domain)
         self.is_link_endpoint = self.hop.near == replica.state.controller
         #: Whether earlier records were needed but were pruned or exceeded the read limit.
         self.is_truncated = False
@@ -61,18 +53,12 @@ class LinkHistory:
         near_periods = list(derive_periods(records))
         if is_complete and is_manual(self._replica.state.authority, hop):
             # Syncing by bundle creates no link records.
-            near_periods[:1] = [
-                (near_periods[0] if near_periods else OutagePeriod(0))._replace(start_ms=0)
-            ]
+            near_periods[:1] = [(near_periods[0] if near_periods else OutagePeriod(0))._replace(start_ms=0)]
         oldest_offset = 0 if is_complete or not records else records[0].offset
-        far_records, _ = await self._read_records(
-            Hop(hop.far, hop.near, hop.domain), 0, oldest_offset
-        )
+        far_records, _ = await self._read_records(Hop(hop.far, hop.near, hop.domain), 0, oldest_offset)
         # Only link-up records arrive immediately, so only their times can be translated to the local clock.
         link_up_offsets = {record.offset for record in far_records if record.is_up}
-        far_periods = (
-            period for period in derive_periods(far_records) if period.end_offset in link_up_offsets
-        )
+        far_periods = (period for period in derive_periods(far_records) if period.end_offset in link_up_offsets)
         periods = merge_periods(near_periods, far_periods, is_link_endpoint=self.is_link_endpoint)
         if not (periods and periods[0].end_ms == NEVER):
             periods[:0] = self._find_unrecorded_outage(is_first=not periods)
@@ -97,9 +83,7 @@ class LinkHistory:
         was_never_connected = is_first and view.reach.known_until_s(self.hop.far, 0) is None
         return [OutagePeriod(0 if was_never_connected else since_ms)]
 
-    async def _read_records(
-        self, hop: Hop, earliest_ms: int, earliest_offset: int
-    ) -> tuple[list[LinkRecord], bool]:
+    async def _read_records(self, hop: Hop, earliest_ms: int, earliest_offset: int) -> tuple[list[LinkRecord], bool]:
         """Returns the link states recorded by controller `hop.near`, oldest first, and whether the list is complete."""
         key, reader = get_link_key(hop), HistoryReader(self._replica)
         start_refs = head_refs(key, self._replica.state.siblings(key))
@@ -110,14 +94,10 @@ class LinkHistory:
                 await asyncio.sleep(0)
                 if stored_event.ref.dot.origin.controller != hop.near:
                     continue
-                record = LinkRecord(
-                    stored_event.event.peer_link, stored_event.offset, stored_event.time_ms
-                )
+                record = LinkRecord(stored_event.event.peer_link, stored_event.offset, stored_event.time_ms)
                 records.append(record)
                 time_ms = record.link.time.ToMilliseconds()
-                if record.is_in_sync and (
-                    time_ms < earliest_ms or stored_event.offset < earliest_offset
-                ):
+                if record.is_in_sync and (time_ms < earliest_ms or stored_event.offset < earliest_offset):
                     earlier_syncs += 1
                 if earlier_syncs > 1:  # Two in-sync records enclose a complete outage.
                     return records[::-1], False

@@ -84,9 +84,7 @@ def derive_periods(records: Iterable[LinkRecord]) -> Iterator[OutagePeriod]:
             period = period._replace(is_planned=False)
             continue
         if period is not None:
-            yield period._replace(
-                end_ms=time_ms, end_offset=record.offset, arrival_ms=record.arrival_ms
-            )
+            yield period._replace(end_ms=time_ms, end_offset=record.offset, arrival_ms=record.arrival_ms)
         # Events synced in the last millisecond of this connection belong to the preceding outage.
         planned_period = OutagePeriod(time_ms + 1, start_offset=record.offset, is_planned=True)
         period = None if record.is_up else planned_period
@@ -105,19 +103,11 @@ def merge_periods(
     periods = list(near_periods)
     for far_period in far:
         # Cap timestamps in the same way as the stream index.
-        capped_period = far_period.shift_to_end(
-            min(far_period.end_ms, far_period.arrival_ms + MAX_AHEAD_MS)
-        )
-        local_period = (
-            far_period.shift_to_end(far_period.arrival_ms) if is_link_endpoint else capped_period
-        )
-        time_index = (
-            bisect_left(near_periods, local_period.end_ms, key=lambda period: period.start_ms) - 1
-        )
+        capped_period = far_period.shift_to_end(min(far_period.end_ms, far_period.arrival_ms + MAX_AHEAD_MS))
+        local_period = far_period.shift_to_end(far_period.arrival_ms) if is_link_endpoint else capped_period
+        time_index = bisect_left(near_periods, local_period.end_ms, key=lambda period: period.start_ms) - 1
         arrival_index = bisect_left(
-            near_periods,
-            far_period.arrival_ms - END_TOLERANCE_MS,
-            key=lambda candidate: candidate.arrival_ms,
+            near_periods, far_period.arrival_ms - END_TOLERANCE_MS, key=lambda candidate: candidate.arrival_ms
         )
         if time_index >= 0 and near_periods[time_index].overlaps(local_period):
             periods[time_index] = near_periods[time_index]._replace(far=capped_period)
@@ -132,9 +122,7 @@ def merge_periods(
     return sorted(periods, key=lambda period: (period.end_offset, period.start_ms), reverse=True)
 
 
-def has_delayed_events(
-    period: OutagePeriod, stream_state: StreamState, listed_sequences: range
-) -> bool:
+def has_delayed_events(period: OutagePeriod, stream_state: StreamState, listed_sequences: range) -> bool:
     """Returns whether a stream has events after the `listed_sequences` range whose timestamps fall
     within the outage.
     """
@@ -143,9 +131,7 @@ def has_delayed_events(
         partial(_write_time_ms, stream_state),
     )
     first_index = bisect_left(later_sequences, period.start_ms, key=write_time_ms)
-    return first_index < bisect_left(
-        later_sequences, period.end_ms - END_TOLERANCE_MS, key=write_time_ms
-    )
+    return first_index < bisect_left(later_sequences, period.end_ms - END_TOLERANCE_MS, key=write_time_ms)
 
 
 def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
@@ -153,12 +139,7 @@ def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
 
 
 def find_outage_events(
-    period: OutagePeriod,
-    stream: StreamId,
-    stream_state: StreamState,
-    far_end: str,
-    *,
-    is_link_endpoint: bool,
+    period: OutagePeriod, stream: StreamId, stream_state: StreamState, far_end: str, *, is_link_endpoint: bool
 ) -> range:
     """Returns the sequence numbers of a stream's received events that belong to an outage.
 
@@ -174,17 +155,11 @@ def find_outage_events(
     writer_period = period.far if stream.origin.controller == far_end else None
     last_written = bisect_right(sequences, (writer_period or period).end_ms, key=write_time_ms)
     if not is_link_endpoint:
-        return sequences[
-            bisect_left(
-                sequences, (writer_period or period).start_ms, key=write_time_ms
-            ) : last_written
-        ]
+        return sequences[bisect_left(sequences, (writer_period or period).start_ms, key=write_time_ms) : last_written]
     # Prefer log offsets to times, because this controller's clock may have been adjusted during the outage.
     detection_index = bisect_right(sequences, period.start_offset, key=index.require_offset)
     first_index = bisect_left(
-        sequences[:detection_index],
-        period.start_ms,
-        key=lambda sequence: index.commit_time_ms(sequence) or 0,
+        sequences[:detection_index], period.start_ms, key=lambda sequence: index.commit_time_ms(sequence) or 0
     )
     end_index = bisect_right(sequences, period.end_offset, key=index.require_offset)
     # Lanes are synced independently, so some events arrive after the far end's link record.

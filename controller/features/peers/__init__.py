@@ -17,12 +17,7 @@ from controller.features.peers.recovery import MembershipConfirmation, RecoveryR
 from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
 from controller.features.peers.verification import VerificationMethods
-from controller.fleet.attention.signals import (
-    RejectedGrant,
-    RetirementNotice,
-    StateMismatch,
-    UnknownToParent,
-)
+from controller.fleet.attention.signals import RejectedGrant, RetirementNotice, StateMismatch, UnknownToParent
 from controller.pki.credentials import load_bundle_key
 from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
@@ -40,9 +35,7 @@ def install(host: Host) -> None:
     replica, links = host.replica, host.links
     host.run_on_leader(Bootstrap(replica))
     _install_sync(host)
-    host.run_always(
-        PositionRecorder(host.config, replica.state, replica.changes, replica.wait_until_replayed)
-    )
+    host.run_always(PositionRecorder(host.config, replica.state, replica.changes, replica.wait_until_replayed))
     host.run_on_leader(KeyChangeReconciler(replica), needs_signing_key=False)
     host.run_on_leader(FederationReconciler(replica, links.get_latest_clock_ms))
     host.run_on_leader(RecoveryReconciler(replica))
@@ -65,12 +58,7 @@ def install(host: Host) -> None:
     )
     host.run_on_leader(host.ledger_handover)
     controllers = ControllerService(
-        replica,
-        links,
-        bundles.ledger,
-        host.pending_changes,
-        host.payloads,
-        lambda: len(host.node_links.links),
+        replica, links, bundles.ledger, host.pending_changes, host.payloads, lambda: len(host.node_links.links)
     )
     controller_list = ControllerList(replica, links, lambda: host.get(LagRecorder).measure())
     host.serve(

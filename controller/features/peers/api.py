@@ -80,9 +80,7 @@ class ControllerService(ServicePart):
         peer = await self._build_peer_message(view)
         return peer.lag.backlog if peer.HasField("lag") else None
 
-    async def get_site(
-        self, request: controller_pb2.GetSiteRequest, caller: Caller
-    ) -> controller_pb2.GetSiteResponse:
+    async def get_site(self, request: controller_pb2.GetSiteRequest, caller: Caller) -> controller_pb2.GetSiteResponse:
         """Returns this controller's position in the domain tree, and its backlog for the parent."""
         replica, parent = self._replica, self._replica.config.parent
         is_visible = replica.authorizer.build_visibility_predicate(caller)
@@ -123,8 +121,7 @@ class ControllerService(ServicePart):
                 _to_retention_message("", config.history),
                 *(
                     _to_retention_message(
-                        override.domain,
-                        get_effective_retention(config.history, replica.state, override.domain),
+                        override.domain, get_effective_retention(config.history, replica.state, override.domain)
                     )
                     for override in config.history.domains
                     if is_visible(override.domain)
@@ -195,9 +192,7 @@ class ControllerService(ServicePart):
         async with aclosing(self._links.sync_now(timeout_s)) as steps:
             async for view in steps:
                 yield controller_pb2.SyncNowResponse(parent=await self._build_peer_message(view))
-        parent = await self._build_peer_message(
-            self._links.get_parent_view(self._replica.config.parent.controller)
-        )
+        parent = await self._build_peer_message(self._links.get_parent_view(self._replica.config.parent.controller))
         yield controller_pb2.SyncNowResponse(parent=parent, in_sync=clock() < deadline_s)
 
     async def list_streams(
@@ -211,9 +206,7 @@ class ControllerService(ServicePart):
             if in_scope(stream.domain):
                 stream_state = state.streams[stream]
                 waiting_reason = stream_state.waiting_reason if stream_state.waiting else ""
-                quarantined_count = (
-                    len(stream_state.waiting) if stream_state.quarantine_reason else 0
-                )
+                quarantined_count = len(stream_state.waiting) if stream_state.quarantine_reason else 0
                 reply.streams.add(
                     stream=stream_to_message(stream),
                     received=stream_state.received,
@@ -250,9 +243,7 @@ class ControllerService(ServicePart):
             state=peer_state(view),
             address=view.address,
             last_seen_time=optional_timestamp(view.last_seen_ms),
-            lag=_to_lag_message(sync_debt, view.last_in_sync_ms, now_ms)
-            if sync_debt is not None
-            else None,
+            lag=_to_lag_message(sync_debt, view.last_in_sync_ms, now_ms) if sync_debt is not None else None,
             last_error=view.last_error,
             limit_uses=[
                 child_limit_pb2.LimitUse(
@@ -265,9 +256,7 @@ class ControllerService(ServicePart):
             ],
             limit_waits=[
                 child_limit_pb2.LimitWait(
-                    data=f"LIMITED_DATA_{wait.data.name}",
-                    until_time=timestamp(wait.until_ms),
-                    reason=wait.reason,
+                    data=f"LIMITED_DATA_{wait.data.name}", until_time=timestamp(wait.until_ms), reason=wait.reason
                 )
                 for wait in view.waits
             ],
@@ -309,9 +298,7 @@ def peer_state(view: PeerView) -> controller_pb2.PeerState:
     return controller_pb2.PEER_STATE_CATCHING_UP if is_behind else controller_pb2.PEER_STATE_LIVE
 
 
-def _to_lag_message(
-    debt: SyncDebt, last_in_sync_ms: int | None, now_ms: int
-) -> connectivity_pb2.ReplicationLag:
+def _to_lag_message(debt: SyncDebt, last_in_sync_ms: int | None, now_ms: int) -> connectivity_pb2.ReplicationLag:
     lag = connectivity_pb2.ReplicationLag(
         last_sync_time=optional_timestamp(last_in_sync_ms),
         as_of_time=timestamp(now_ms),
@@ -329,9 +316,7 @@ def _to_lag_message(
     return lag
 
 
-def _to_retention_message(
-    domain: str, retained_history: HistoryRetention
-) -> controller_pb2.RetainedHistory:
+def _to_retention_message(domain: str, retained_history: HistoryRetention) -> controller_pb2.RetainedHistory:
     return controller_pb2.RetainedHistory(
         domain=domain,
         reports_days=retained_history.reports_days,

@@ -18,14 +18,8 @@ from controller.fleet.audit.entries import write_audit
 from controller.pki.root_of_trust import is_genesis_waiting
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation.events.aspects import (
-    DOMAIN_SPEC,
-    EXISTENCE,
-    GENESIS,
-)
-from federation.writes.domains import (
-    DEFAULT_STRATEGY,
-)
+from federation.events.aspects import DOMAIN_SPEC, EXISTENCE, GENESIS
+from federation.writes.domains import DEFAULT_STRATEGY
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2
@@ -55,9 +49,7 @@ async def _write_initial_records(replica: Replica, journal: Journal) -> None:
         _log.info("bootstrapped the federation", extra={"domain": config.controller.domain})
     await _wait_for_own_authority(replica)
     if config.tls is not None and not config.access_enforced:
-        await journal.submit(
-            partial(_audit_rbac_disabled, own_domain=config.controller.domain, principal=principal)
-        )
+        await journal.submit(partial(_audit_rbac_disabled, own_domain=config.controller.domain, principal=principal))
     await publish_root_ca_if_missing(replica, journal)
 
 
@@ -91,9 +83,7 @@ def _read_genesis(path: Path) -> facts_pb2.Genesis:
     except OSError as error:
         raise ConfigError(f"failed to read trust.genesis file {path}: {error.strerror}") from error
     except DecodeError as error:
-        raise ConfigError(
-            f"trust.genesis file {path} does not contain a valid genesis record"
-        ) from error
+        raise ConfigError(f"trust.genesis file {path} does not contain a valid genesis record") from error
 
 
 def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
@@ -122,9 +112,7 @@ async def _wait_for_own_authority(replica: Replica) -> None:
         while replica.state.authority.get_path(own_domain) is None:
             if not has_logged and is_genesis_waiting(replica.state):
                 has_logged = True
-                _log.error(
-                    "received genesis is not signed by the configured root; set trust.root_chain"
-                )
+                _log.error("received genesis is not signed by the configured root; set trust.root_chain")
             await subscription.next(timeout_s=1.0)
 
 

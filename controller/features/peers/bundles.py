@@ -53,11 +53,7 @@ from controller.sync.bundle.peers import (
     resolve_peer_id,
 )
 from controller.sync.bundle.pending_changes import get_peer_positions
-from controller.sync.bundle.required_content import (
-    find_content_by_digest,
-    find_required_content,
-    find_silent_domains,
-)
+from controller.sync.bundle.required_content import find_content_by_digest, find_required_content, find_silent_domains
 from controller.sync.bundle.sboms import SbomSelection, select_sboms
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.links import Links
@@ -142,9 +138,7 @@ class BundleMethods(ServicePart):
             if options.peer.is_parent:
                 await self._gauges.flush(replica.journal())
             # The key must match the endorsements in the manifest, even if it changes during the export.
-            export = open_exporter(
-                replica, *stores, replica.signer.current, options, self._directory
-            )
+            export = open_exporter(replica, *stores, replica.signer.current, options, self._directory)
             async with export as exporter:
 
                 def build_progress() -> controller_pb2.ExportBundleResponse:
@@ -218,16 +212,12 @@ class BundleMethods(ServicePart):
             upload = _Upload(first_chunk, chunks)
             if upload.pause_rollouts:
                 action = f"{_IMPORT_METHOD} with pause_rollouts"
-                self._replica.authorizer.require(
-                    Role.DOMAIN_ADMIN, action, caller, self._own_domain
-                )
+                self._replica.authorizer.require(Role.DOMAIN_ADMIN, action, caller, self._own_domain)
             dry_run = None
             while (header := upload.next_chunk) is not None:
                 await asyncio.to_thread(_check_disk_space, self._directory, header.size_bytes)
                 if not header.data:
-                    yield controller_pb2.ImportBundleResponse(
-                        progress={"phase": controller_pb2.IMPORT_PHASE_RECEIVING}
-                    )
+                    yield controller_pb2.ImportBundleResponse(progress={"phase": controller_pb2.IMPORT_PHASE_RECEIVING})
                 with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
                     await upload.receive_volume(file)
                     if upload.check_only:
@@ -282,14 +272,7 @@ class BundleMethods(ServicePart):
 
     def _create_importer(self, dry_run: DryRun | None) -> BundleImporter:
         stores = self._blobs, self._payloads, self.ledger
-        return BundleImporter(
-            self._replica,
-            *stores,
-            self._private_key,
-            wall_clock_ms(),
-            dry_run,
-            self._links.verifier,
-        )
+        return BundleImporter(self._replica, *stores, self._private_key, wall_clock_ms(), dry_run, self._links.verifier)
 
     async def _find_pauses(
         self, importer: BundleImporter, dry_run: DryRun, path: Path
@@ -311,9 +294,7 @@ class BundleMethods(ServicePart):
             pauses.report(result)
         return result
 
-    async def _pause_rollouts(
-        self, path: Path, caller: Caller, result: controller_pb2.ImportResult
-    ) -> None:
+    async def _pause_rollouts(self, path: Path, caller: Caller, result: controller_pb2.ImportResult) -> None:
         """Commits and audits the pauses for a volume that is about to be applied, and adds them to `result`."""
         dry_run = DryRun(self._replica)
         _, pauses = await self._find_pauses(self._create_importer(dry_run), dry_run, path)
@@ -334,9 +315,7 @@ class BundleMethods(ServicePart):
             await self._replica.journal().submit(partial(pause, rollout))
         pauses.report(result)
 
-    async def _check_grant(
-        self, path: Path, unknown_key_error: InvalidBundle, *, check_only: bool
-    ) -> None:
+    async def _check_grant(self, path: Path, unknown_key_error: InvalidBundle, *, check_only: bool) -> None:
         """Checks a bundle from an unknown signer for a key grant that this controller lost in a restore.
 
         If the bundle contains a grant, raises an `InvalidBundle` or `ServiceError` that is more specific than
@@ -351,9 +330,7 @@ class BundleMethods(ServicePart):
         except GrantRejected as error:
             if not check_only:
                 self._links.grants.record_rejection(signed_grant, error)
-            raise InvalidBundle(
-                unknown_key_error.reason, f"{unknown_key_error}; {error}"
-            ) from error
+            raise InvalidBundle(unknown_key_error.reason, f"{unknown_key_error}; {error}") from error
         if not check_only:
             await self._links.grants.add(grant)
         first_step = "import the bundle to record the grant, " if check_only else ""
@@ -383,14 +360,10 @@ class BundleMethods(ServicePart):
         feeds = self._links.feeds.bundled
         if feeds is None or peer.is_parent or ALL in request.without_payloads:
             return []
-        packs = await feeds.build_child_packs(
-            peer.controller, peer.domain, sboms.included, full=request.full
-        )
+        packs = await feeds.build_child_packs(peer.controller, peer.domain, sboms.included, full=request.full)
         return [digest for digest in packs if digest not in request.without_payloads]
 
-    async def _build_export_options(
-        self, request: controller_pb2.ExportBundleRequest
-    ) -> ExportOptions:
+    async def _build_export_options(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
         """Validates an export request and selects its content. Raises `InvalidWrite`, `NotFound` or `OSError`."""
         if request.for_auditors and (
             request.audience
@@ -411,9 +384,7 @@ class BundleMethods(ServicePart):
         if not 0 < validity_s <= MAX_VALIDITY_S:
             raise InvalidWrite("validity must be positive and at most 366 days")
         if request.volume_bytes and request.volume_bytes < MIN_VOLUME_BYTES:
-            raise InvalidWrite(
-                f"volume_bytes must be at least {MIN_VOLUME_BYTES}, got {request.volume_bytes}"
-            )
+            raise InvalidWrite(f"volume_bytes must be at least {MIN_VOLUME_BYTES}, got {request.volume_bytes}")
         recipient = request.recipient_public_key or None
         if recipient is not None and len(recipient) != X25519_BYTES:
             raise InvalidWrite(
@@ -422,9 +393,7 @@ class BundleMethods(ServicePart):
         config = self._replica.config
         audience = resolve_peer_id(config, self._state, request.audience)
         reject_indirect_descendant(config, self._state, audience)
-        peer = (
-            AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
-        )
+        peer = AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
         peer_positions = (
             {}
             if request.full or request.for_auditors
@@ -439,9 +408,7 @@ class BundleMethods(ServicePart):
             )
             payloads.feed_packs = await self._choose_packs(request, peer, sboms)
             payloads.included += [
-                await self._payloads.stat(digest)
-                for digest in payloads.feed_packs
-                if digest not in digests
+                await self._payloads.stat(digest) for digest in payloads.feed_packs if digest not in digests
             ]
         feeds = self._links.feeds.bundled
         now_ms = wall_clock_ms()
@@ -459,9 +426,7 @@ class BundleMethods(ServicePart):
             None if request.for_auditors else await self._links.verifier.load(peer.controller),
         )
 
-    async def _choose_payloads(
-        self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer
-    ) -> PayloadSelection:
+    async def _choose_payloads(self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer) -> PayloadSelection:
         """Selects the payloads to export. Raises `InvalidWrite`, `DataRestricted`, `NotFound` or `OSError`."""
         for digest in request.payloads:
             check_digest(digest, "payloads")
@@ -479,18 +444,12 @@ class BundleMethods(ServicePart):
         explicit_digests = {
             requested_digest
             for requested_digest in request.payloads
-            if not any(
-                release_content.matches_any([requested_digest])
-                for release_content in requested_content
-            )
+            if not any(release_content.matches_any([requested_digest]) for release_content in requested_content)
         }
         excluded_digests = set(request.without_payloads)
         if request.for_auditors or peer.is_parent:
             selection = await select_payloads(
-                self._payloads,
-                (),
-                explicit_digests | collect_payload_digests(requested_content),
-                excluded_digests,
+                self._payloads, (), explicit_digests | collect_payload_digests(requested_content), excluded_digests
             )
             selection.images = select_images(requested_content, selection)
             return selection
@@ -504,26 +463,19 @@ class BundleMethods(ServicePart):
         ]
         peer_digests = set() if request.full else self.ledger.stored_payloads(peer.controller)
         needed_digests = (
-            (collect_payload_digests(contents) - peer_digests)
-            | collect_payload_digests(requested_content)
+            (collect_payload_digests(contents) - peer_digests) | collect_payload_digests(requested_content)
         ) - excluded_digests
         # Check access, because the recipient can register an artifact that refers to any digest.
         authorizer = PayloadAuthorizer(self._replica, self._blobs.owners.uploaded)
         peer_domains = set(self._state.authority.list_subtree(peer.domain))
-        allowed_digests = {
-            digest for digest in needed_digests if await authorizer.is_allowed(peer_domains, digest)
-        }
-        selection = await select_payloads(
-            self._payloads, allowed_digests, explicit_digests, excluded_digests
-        )
+        allowed_digests = {digest for digest in needed_digests if await authorizer.is_allowed(peer_domains, digest)}
+        selection = await select_payloads(self._payloads, allowed_digests, explicit_digests, excluded_digests)
         selection.missing.extend(
             payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
             for digest in sorted(needed_digests - allowed_digests - explicit_digests)
         )
         selection.images = select_images([*contents, *requested_content], selection)
-        for digest in sorted(
-            collect_payload_digests([*required_content, *requested_content]) | explicit_digests
-        ):
+        for digest in sorted(collect_payload_digests([*required_content, *requested_content]) | explicit_digests):
             owners = await authorizer.owners_within(peer.domain, digest)
             selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return selection
@@ -558,28 +510,19 @@ class BundleMethods(ServicePart):
                 },
             )
 
-    async def _audit(
-        self, caller: Caller, method: str, resource: str, message: str, *, reason: str = ""
-    ) -> None:
+    async def _audit(self, caller: Caller, method: str, resource: str, message: str, *, reason: str = "") -> None:
         record = caller.audit_record(
-            f"souverix.v1.ControllerService/{method}",
-            resource=resource,
-            reason=reason,
-            message=message,
+            f"souverix.v1.ControllerService/{method}", resource=resource, reason=reason, message=message
         )
         journal = self._replica.journal()
-        await journal.submit(
-            lambda proposal: write_audit(proposal, record, domain=self._own_domain)
-        )
+        await journal.submit(lambda proposal: write_audit(proposal, record, domain=self._own_domain))
 
 
 class _Upload:
     """Splits the chunks of an ImportBundle call into volumes. `first` is the first chunk, which has the options."""
 
     def __init__(
-        self,
-        first: controller_pb2.ImportBundleRequest,
-        chunks: AsyncIterator[controller_pb2.ImportBundleRequest],
+        self, first: controller_pb2.ImportBundleRequest, chunks: AsyncIterator[controller_pb2.ImportBundleRequest]
     ) -> None:
         self.check_only, self.pause_rollouts = first.check_only, first.pause_rollouts
         #: The first chunk of the next volume, or None if no volume follows.

@@ -28,12 +28,7 @@ from souverix.v1 import controller_pb2
 class ControllerList(ServicePart):
     """Implements ListControllers. `measure_lags` returns the current sync lags by controller ID."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        links: Links,
-        measure_lags: Callable[[], Mapping[str, Lag]],
-    ) -> None:
+    def __init__(self, replica: Replica, links: Links, measure_lags: Callable[[], Mapping[str, Lag]]) -> None:
         super().__init__(replica)
         self._links = links
         self._measure_lags = measure_lags
@@ -47,9 +42,7 @@ class ControllerList(ServicePart):
         """
         self._replica.require_leader()
         controllers = self._visible_controllers(caller)
-        reply: controller_pb2.ListControllersResponse = paginate(
-            request, sorted(controllers), controllers.get
-        )
+        reply: controller_pb2.ListControllersResponse = paginate(request, sorted(controllers), controllers.get)
         self._fill_leaders(reply)
         self._fill_lags(reply)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
@@ -78,14 +71,11 @@ class ControllerList(ServicePart):
                 master_of_record_domains=domains_by_controller[record.controller],
             )
             for domain, record in records.items()
-            if record.controller
-            and state.authority.find_domain_served_by(record.controller) == domain
+            if record.controller and state.authority.find_domain_served_by(record.controller) == domain
         ]
         # A controller receives its own authority record with its first sync.
         if state.authority.get_record(self._own_domain) is None and is_visible(self._own_domain):
-            controllers.append(
-                controller_pb2.Controller(id=state.controller, domain=self._own_domain)
-            )
+            controllers.append(controller_pb2.Controller(id=state.controller, domain=self._own_domain))
         return {tree_sort_key(state, controller.domain): controller for controller in controllers}
 
     def _fill_leaders(self, reply: controller_pb2.ListControllersResponse) -> None:
@@ -106,9 +96,7 @@ class ControllerList(ServicePart):
             if ttl_s:
                 controller.lease_ttl.FromSeconds(ttl_s)
 
-    def _find_leader(
-        self, controller: controller_pb2.Controller, freshness: Freshness
-    ) -> PeerLeader | None:
+    def _find_leader(self, controller: controller_pb2.Controller, freshness: Freshness) -> PeerLeader | None:
         """Returns another controller's leader, or None unless every link to that controller is up."""
         hops = hops_between(self._state.authority, self._own_domain, controller.domain)
         if len(hops) <= 1:

@@ -56,8 +56,7 @@ class KeyChangeReconciler(Reconciler[str]):
         if any(key.domain == self.replica.config.controller.domain for key in changed):
             self.enqueue_initial()
         elif is_restored(incarnation := self.replica.incarnation) and any(
-            stream.origin.controller == self.controller_id
-            and stream.origin.incarnation < incarnation
+            stream.origin.controller == self.controller_id and stream.origin.incarnation < incarnation
             for stream in applied.streams
         ):
             self.queue.add(_RETIREMENT)  # A peer has returned lost events.
@@ -105,9 +104,7 @@ class KeyChangeReconciler(Reconciler[str]):
     def _find_key_to_retire(self) -> str:
         state, identity = self.state, self.replica.identity
         is_incomplete = may_lack_own_events(state, identity)
-        return find_key_to_retire(
-            state, identity, self.replica.signer.key_id, may_lack_events=is_incomplete
-        )
+        return find_key_to_retire(state, identity, self.replica.signer.key_id, may_lack_events=is_incomplete)
 
     def _retire(self, proposal: Proposal) -> None:
         old_key_id, key_id = self._find_key_to_retire(), self.replica.signer.key_id

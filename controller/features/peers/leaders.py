@@ -25,9 +25,7 @@ def find_session_leader(links: Links, peer: str) -> PeerLeader | None:
         return None
     hello = driver.session.peer_hello
     return PeerLeader(
-        replica=hello.replica[:MAX_ID_LENGTH],
-        log_kind=hello.log_kind[:MAX_ID_LENGTH],
-        lease_ttl_s=hello.lease_ttl_s,
+        replica=hello.replica[:MAX_ID_LENGTH], log_kind=hello.log_kind[:MAX_ID_LENGTH], lease_ttl_s=hello.lease_ttl_s
     )
 
 

@@ -12,18 +12,8 @@ import time
 from collections.abc import Mapping
 from functools import partial
 
-from controller.features.peers.leaders import (
-    find_recorded_leader,
-    find_session_leader,
-    record_leaders,
-)
-from controller.fleet.connectivity.peer_links import (
-    NextSync,
-    PeerChange,
-    PeerContact,
-    PeerLinks,
-    PeerLinkState,
-)
+from controller.features.peers.leaders import find_recorded_leader, find_session_leader, record_leaders
+from controller.fleet.connectivity.peer_links import NextSync, PeerChange, PeerContact, PeerLinks, PeerLinkState
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.hops import Hop, get_link_key
@@ -105,9 +95,7 @@ class PeerLinkRecorder:
             and leader != find_recorded_leader(self._replica.state, hop)
         ]
         for start in range(0, len(leaders), LINKS_PER_COMMIT):
-            await commit(
-                journal, partial(record_leaders, leaders=leaders[start : start + LINKS_PER_COMMIT])
-            )
+            await commit(journal, partial(record_leaders, leaders=leaders[start : start + LINKS_PER_COMMIT]))
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._has_tree_changed |= applied.authority_changed
@@ -163,14 +151,10 @@ class PeerLinkRecorder:
         stall = driver.stall if driver is not None else ""
         in_sync = driver.in_sync_period is not None if driver and not stall else None
         has_backlog = (
-            driver is not None
-            and driver.in_sync_period is None
-            and driver.session.heartbeats.peer_has_backlog
+            driver is not None and driver.in_sync_period is None and driver.session.heartbeats.peer_has_backlog
         )
         next_sync = self._links.schedules.next_syncs.get(hop.far)
-        contact = PeerContact(
-            self._links.last_current_s(hop.far), in_sync, next_sync, has_backlog, stall
-        )
+        contact = PeerContact(self._links.last_current_s(hop.far), in_sync, next_sync, has_backlog, stall)
         thresholds = self._domain_thresholds.get(hop.domain, self._default_thresholds)
         change = peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
         if (due_s := peer_links.compute_next_update_s(hop.far, contact, now_s)) is not None:
@@ -200,9 +184,7 @@ class PeerLinkRecorder:
             recorded_state = PeerLinkState.DOWN
             last_contact_ms = max(last_contact_ms, link.last_heard_time.ToMilliseconds())
         last_contact_s = (
-            None
-            if link is None and not last_contact_ms
-            else now_s - max(0, wall_clock_ms() - last_contact_ms) / 1000
+            None if link is None and not last_contact_ms else now_s - max(0, wall_clock_ms() - last_contact_ms) / 1000
         )
         next_sync = None
         if link is not None and link.HasField("next_sync_time"):

@@ -20,11 +20,7 @@ from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import (
-    build_conflict_record,
-    format_value_event_name,
-    get_recorded_win_reason,
-)
+from federation.state.conflicts import build_conflict_record, format_value_event_name, get_recorded_win_reason
 from federation.state.state import FederationState
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.pending_records import (
@@ -36,12 +32,7 @@ from federation.writes.pending_records import (
 )
 from federation.writes.proposal import Proposal
 from federation.writes.repair import iter_preempted, reappend_masked, reappend_preempted
-from federation.writes.transfers import (
-    authority_key,
-    find_pending_completions,
-    find_pending_releases,
-    release_key,
-)
+from federation.writes.transfers import authority_key, find_pending_completions, find_pending_releases, release_key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2
 
@@ -114,9 +105,7 @@ class FederationReconciler(Reconciler[str]):
             or applied.select_keys(AUTHORITY_RELEASE)
         ):
             for kind in self._handlers:
-                if (
-                    kind != "dropped events"
-                ):  # Comparing their records is too slow for every commit.
+                if kind != "dropped events":  # Comparing their records is too slow for every commit.
                     self.queue.add(kind)
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -140,13 +129,9 @@ class FederationReconciler(Reconciler[str]):
             self._audit_transfer(proposal, "authority.released", release.domain, details)
         for record in find_pending_completions(self.state, self.controller_id):
             proposal.write(*authority_key(record.domain), record, principal=self.principal)
-            self._audit_transfer(
-                proposal, "authority.transferred", record.domain, _transfer_details(record)
-            )
+            self._audit_transfer(proposal, "authority.transferred", record.domain, _transfer_details(record))
 
-    def _audit_transfer(
-        self, proposal: Proposal, action: str, domain: str, details: dict[str, str]
-    ) -> None:
+    def _audit_transfer(self, proposal: Proposal, action: str, domain: str, details: dict[str, str]) -> None:
         record = audit_pb2.AuditRecord(action=action, resource=f"domains/{domain}", details=details)
         self.audit(proposal, domain, record)
 
@@ -214,24 +199,18 @@ class FederationReconciler(Reconciler[str]):
     # Conflicts.
 
     def _record_conflicts(self) -> ReconcileResult:
-        return (
-            self._write_conflicts if conflicts_to_record(self.state, self.controller_id) else None
-        )
+        return self._write_conflicts if conflicts_to_record(self.state, self.controller_id) else None
 
     def _write_conflicts(self, proposal: Proposal) -> None:
         """Writes a conflict record and an audit entry for each unrecorded conflict, up to the per-commit limit."""
-        for conflict in conflicts_to_record(self.state, self.controller_id)[
-            :MAX_CONFLICTS_PER_COMMIT
-        ]:
+        for conflict in conflicts_to_record(self.state, self.controller_id)[:MAX_CONFLICTS_PER_COMMIT]:
             is_open = self.state.conflicts.open_keys.get(conflict.key) == conflict.conflict_id
             record = build_conflict_record(conflict, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
             proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
             entry = _build_conflict_audit_record(record)
             writes = (
-                conflict.siblings.get(
-                    Dot(Origin(sibling.controller, sibling.incarnation), sibling.sequence)
-                )
+                conflict.siblings.get(Dot(Origin(sibling.controller, sibling.incarnation), sibling.sequence))
                 for sibling in record.siblings
             )
             add_conflict_changes(entry, list(filter(None, writes)))
@@ -243,19 +222,11 @@ class FederationReconciler(Reconciler[str]):
 
     def _record_lost_changes(self) -> ReconcileResult:
         """Schedules conflict records for changes that lost to a concurrent deletion."""
-        return (
-            write_deletion_conflicts
-            if find_pending_lost_changes(self.state, self.controller_id)
-            else None
-        )
+        return write_deletion_conflicts if find_pending_lost_changes(self.state, self.controller_id) else None
 
     def _confirm(self) -> ReconcileResult:
         """Schedules the confirmation of writes that other controllers made on behalf of this master-of-record."""
-        return (
-            write_confirmations
-            if any(pending_confirmations(self.state, self.controller_id))
-            else None
-        )
+        return write_confirmations if any(pending_confirmations(self.state, self.controller_id)) else None
 
     # Auditing of observed events.
 
@@ -275,11 +246,7 @@ class FederationReconciler(Reconciler[str]):
 
 
 def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
-    return {
-        "master_of_record": record.master_of_record,
-        "term": str(record.term),
-        "reason": record.reason,
-    }
+    return {"master_of_record": record.master_of_record, "term": str(record.term), "reason": record.reason}
 
 
 def _iter_drop_audit_records(
@@ -320,12 +287,7 @@ def _iter_drop_audit_records(
 
 def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
     winner = next(
-        (
-            format_value_event_name(record.domain, record.aspect, value)
-            for value in record.siblings
-            if value.winner
-        ),
-        "",
+        (format_value_event_name(record.domain, record.aspect, value) for value in record.siblings if value.winner), ""
     )
     omitted_count = sum(1 for sibling in record.siblings if not sibling.event)
     details = {

@@ -71,26 +71,17 @@ class RecoveryReconciler(Reconciler[str]):
         """Queues a reconciliation if a commit may require a new recovery record."""
         if (
             applied.authority_changed
-            or applied.select_keys(
-                LOG_ROLLED_BACK, CATCH_UP_TARGET, REVOCATION_TARGET, NAME_COLLISION
-            )
-            or any(
-                stream.origin.controller in self._revoked_controllers for stream in applied.streams
-            )
+            or applied.select_keys(LOG_ROLLED_BACK, CATCH_UP_TARGET, REVOCATION_TARGET, NAME_COLLISION)
+            or any(stream.origin.controller in self._revoked_controllers for stream in applied.streams)
             or published_key(self.replica.identity.domain) in applied.select_keys(SECRET_KEY)
-            or (
-                self._is_catching_up
-                and any(stream.lane is Lane.CONTROL for stream in applied.streams)
-            )
+            or (self._is_catching_up and any(stream.lane is Lane.CONTROL for stream in applied.streams))
         ):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Writes any recovery records that are due, after pending membership copies have been written."""
         state, identity = self.state, self.replica.identity
-        self._is_catching_up = (
-            recovery.unfinished_recovery_record(state, identity.domain) is not None
-        )
+        self._is_catching_up = recovery.unfinished_recovery_record(state, identity.domain) is not None
         self._revoked_controllers = frozenset(each.controller for each in list_own_deferred(state))
         self._log_mode_change()
         if not recovery.has_due_records(state, identity):
@@ -102,9 +93,7 @@ class RecoveryReconciler(Reconciler[str]):
     def _log_mode_change(self) -> None:
         is_recovering = self.replica.is_recovering
         if is_recovering and not self._was_recovering:
-            _log.warning(
-                "in recovery mode after a restore", extra={"next_step": recovery.PREVIEW_COMMAND}
-            )
+            _log.warning("in recovery mode after a restore", extra={"next_step": recovery.PREVIEW_COMMAND})
         elif self._was_recovering and not is_recovering:
             _log.info("recovery mode ended")
         self._was_recovering = is_recovering
@@ -144,8 +133,7 @@ class MembershipConfirmation(ServicePart):
         excluded_members = _find_members(preview.members, request.exclude, "exclude")
         for member in preview.members:
             member.excluded = any(
-                self._state.authority.is_within(member.domain, ancestor.domain)
-                for ancestor in excluded_members
+                self._state.authority.is_within(member.domain, ancestor.domain) for ancestor in excluded_members
             )
         for member in _find_members(preview.members, request.admit, "admit"):
             if member.excluded:
@@ -154,30 +142,17 @@ class MembershipConfirmation(ServicePart):
         if not request.validate_only:
             caller.require_restore_proof("confirm the membership")
             _check_replacements_decided(preview.members)
-        revocations = (
-            await self._build_revocations(preview, excluded_members, reason)
-            if request.void_writes
-            else []
-        )
+        revocations = await self._build_revocations(preview, excluded_members, reason) if request.void_writes else []
 
         def decide(context: WriteContext) -> None:
-            check_etag(
-                request.etag or preview.etag,
-                self._compute_etag(self._list_members()),
-                "the membership",
-            )
+            check_etag(request.etag or preview.etag, self._compute_etag(self._list_members()), "the membership")
             if (excluded_members or request.admit) and not replica.is_recovering:
                 check_autonomy(context, OPERATE)
             self._restore_children(context, caller, preview.members)
             for excluded_member in excluded_members:
                 write_retirement(context, excluded_member.domain, reason)
             for revocation in revocations:
-                context.write(
-                    revocation.domain,
-                    f"controllers/{revocation.controller}",
-                    STREAM_SEALED,
-                    revocation,
-                )
+                context.write(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED, revocation)
             replace_key = request.replace_key or bool(excluded_members)
             recovery.confirm(context.write, context.proposal, replace_key=replace_key)
 
@@ -230,16 +205,11 @@ class MembershipConfirmation(ServicePart):
         return preview
 
     def _compute_etag(self, members: Iterable[Member]) -> str:
-        lines = [
-            f"{member.domain} {member.controller} {member.state} {member.grant_presented}"
-            for member in members
-        ]
+        lines = [f"{member.domain} {member.controller} {member.state} {member.grant_presented}" for member in members]
         lines.append(str(lost_exclusion_count(self._state, self._own_domain)))
         return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:ETAG_DIGITS]
 
-    def _restore_children(
-        self, context: WriteContext, caller: Caller, members: Sequence[Member]
-    ) -> None:
+    def _restore_children(self, context: WriteContext, caller: Caller, members: Sequence[Member]) -> None:
         """Restores the admitted children to the domain tree. Excluded children are restored too, so that they can be
         retired.
         """
@@ -259,9 +229,7 @@ class MembershipConfirmation(ServicePart):
             elif member.state != controller_pb2.MEMBERSHIP_STATE_TRUSTED:
                 raise _admission_error(member)
         if context.proposal.size - start_size > FULL_BYTES:
-            raise InvalidField(
-                "admit", "lists too many children for one commit; admit fewer children at a time"
-            )
+            raise InvalidField("admit", "lists too many children for one commit; admit fewer children at a time")
 
     def _audit_admission(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
         record = caller.audit_record(
@@ -287,30 +255,21 @@ class MembershipConfirmation(ServicePart):
             if grant.first_incarnation > revoked_incarnation(grant.controller)
         }
         for record in recovery.descendant_controllers(state.authority, self._own_domain):
-            member = Member(
-                controller=record.controller, domain=record.domain, parent=record.parent
-            )
+            member = Member(controller=record.controller, domain=record.domain, parent=record.parent)
             if record.domain in state.authority.retired:
                 member.state = controller_pb2.MEMBERSHIP_STATE_RETIRED
-            elif (
-                revoked_incarnation(record.controller)
-                and record.controller not in rekeyed_controllers
-            ):
+            elif revoked_incarnation(record.controller) and record.controller not in rekeyed_controllers:
                 member.state = controller_pb2.MEMBERSHIP_STATE_REVOKED
             elif record.controller in replaced_controllers:
                 member.state = controller_pb2.MEMBERSHIP_STATE_REPLACED
             else:
                 member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
             members.append(member)
-        lost_controllers = {
-            child.domain: child.controller for child in find_lost_children(self._replica)
-        }
+        lost_controllers = {child.domain: child.controller for child in find_lost_children(self._replica)}
         lost_controllers |= {grant.domain: grant.controller for grant in pending_grants.values()}
         missing_state = controller_pb2.MEMBERSHIP_STATE_MISSING
         members += [
-            Member(
-                controller=controller, domain=domain, parent=self._own_domain, state=missing_state
-            )
+            Member(controller=controller, domain=domain, parent=self._own_domain, state=missing_state)
             for domain, controller in lost_controllers.items()
             if domain not in state.authority.records
         ]
@@ -319,10 +278,7 @@ class MembershipConfirmation(ServicePart):
         return sorted(members, key=lambda member: member.domain)
 
     async def _build_revocations(
-        self,
-        preview: controller_pb2.ConfirmMembershipResponse,
-        excluded_members: Sequence[Member],
-        reason: str,
+        self, preview: controller_pb2.ConfirmMembershipResponse, excluded_members: Sequence[Member], reason: str
     ) -> list[StreamSealed]:
         """Builds the revocations that invalidate the events received from the excluded controllers since the
         restore.
@@ -335,21 +291,14 @@ class MembershipConfirmation(ServicePart):
         state, since_ms, revocations = self._state, preview.restore_time.ToMilliseconds(), []
         # A subdomain created after the restore needs no revocation, because its creation is invalidated.
         restored_domains = {
-            stream.domain
-            for stream, stream_state in state.streams.items()
-            if stream_state.index.last_before(since_ms)
+            stream.domain for stream, stream_state in state.streams.items() if stream_state.index.last_before(since_ms)
         }
         for member in preview.members:
-            if member in excluded_members or (
-                member.excluded and member.domain in restored_domains
-            ):
+            if member in excluded_members or (member.excluded and member.domain in restored_domains):
                 positions = await search_log(
-                    self._replica,
-                    find_positions_before(state, member.controller, member.domain, since_ms),
+                    self._replica, find_positions_before(state, member.controller, member.domain, since_ms)
                 )
-                revocations.append(
-                    build_revocation(state, member.controller, member.domain, positions, reason)
-                )
+                revocations.append(build_revocation(state, member.controller, member.domain, positions, reason))
         return revocations
 
 
@@ -371,8 +320,7 @@ def _check_replacements_decided(members: Iterable[Member]) -> None:
             raise WrongState(
                 f"{member.controller} was replaced after the backup was taken, so confirming the "
                 "membership would trust its old host again",
-                next_step=f"add --admit {member.controller} to trust only the new host, or exclude the "
-                "controller",
+                next_step=f"add --admit {member.controller} to trust only the new host, or exclude the controller",
             )
 
 
@@ -397,9 +345,7 @@ def _find_members(members: Sequence[Member], names: Iterable[str], field: str) -
                 next_step=f"list the members: {recovery.PREVIEW_COMMAND}",
             )
         if len(matches) > 1:
-            raise InvalidField(
-                field, f"is ambiguous: {name} is both a controller ID and a domain ID"
-            )
+            raise InvalidField(field, f"is ambiguous: {name} is both a controller ID and a domain ID")
         members_by_domain[matches[0].domain] = matches[0]
     return list(members_by_domain.values())
 
@@ -408,7 +354,5 @@ def _count_events_since(state: FederationState, since_ms: int) -> Counter[str]:
     """Counts the events received since `since_ms`, by originating controller."""
     counts: Counter[str] = Counter()
     for stream, stream_state in state.streams.items():
-        counts[stream.origin.controller] += stream_state.received - stream_state.index.last_before(
-            since_ms
-        )
+        counts[stream.origin.controller] += stream_state.received - stream_state.index.last_before(since_ms)
     return counts

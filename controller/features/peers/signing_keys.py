@@ -31,12 +31,7 @@ from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
-from federation.rules.root_succession import (
-    InvalidRootChain,
-    RootChain,
-    RootChainMismatch,
-    check_chain,
-)
+from federation.rules.root_succession import InvalidRootChain, RootChain, RootChainMismatch, check_chain
 from federation.sync.arrivals import find_positions_before
 from federation.writes.key_change import check_planned_genesis, write_planned_genesis
 from federation.writes.root_replacement import list_later_genesis_records
@@ -94,9 +89,7 @@ class SigningKeyService(ServicePart):
             changes=[{"field": "key_id", "old_value": replica.signer.key_id, "new_value": key_id}],
         )
         if not replica.signing_blocked:
-            await replica.journal().submit(
-                lambda proposal: write_audit(proposal, record, domain=self._own_domain)
-            )
+            await replica.journal().submit(lambda proposal: write_audit(proposal, record, domain=self._own_domain))
 
     async def revoke_controller(
         self, request: signing_key_pb2.RevokeControllerRequest, caller: Caller
@@ -110,9 +103,7 @@ class SigningKeyService(ServicePart):
         subject = f"controllers/{controller}"
         since_ms = request.void_since.ToMilliseconds() if request.HasField("void_since") else None
         if since_ms is not None and since_ms <= 0:
-            raise InvalidWrite(
-                "void_since must be after 1970-01-01; omit it to keep all applied events valid"
-            )
+            raise InvalidWrite("void_since must be after 1970-01-01; omit it to keep all applied events valid")
         cut_positions: dict[StreamId, Position] = {}
         surviving_writes: signing_key_pb2.SurvivingWrites | None = None
         if since_ms is not None:
@@ -130,9 +121,7 @@ class SigningKeyService(ServicePart):
             nonlocal revocation
             is_recovering, reason = self._replica.is_recovering, request.reason
             if since_ms is None:
-                revocation = decide_revocation(
-                    state, controller, domain, reason, is_recovering=is_recovering
-                )
+                revocation = decide_revocation(state, controller, domain, reason, is_recovering=is_recovering)
             else:
                 self._check_retention(domain, context.proposal.wall_ms - since_ms)
                 revocation = build_revocation(state, controller, domain, cut_positions, reason)
@@ -150,16 +139,12 @@ class SigningKeyService(ServicePart):
             reply.voided_event_count = count_voided_events(state, revocation)
 
         parent, resource = require_parent(state, domain), f"domains/{domain}/{subject}"
-        return await write_as_parent(
-            self._replica, request, caller, parent, resource, decide, fill_reply
-        )
+        return await write_as_parent(self._replica, request, caller, parent, resource, decide, fill_reply)
 
     def _check_retention(self, domain: str, age_ms: int) -> None:
         """Raises `InvalidField` if a subtree's values from `age_ms` ago may have been pruned."""
         for subdomain in self._state.authority.list_subtree(domain):
-            retention = get_effective_retention(
-                self._replica.config.history, self._state, subdomain
-            )
+            retention = get_effective_retention(self._replica.config.history, self._state, subdomain)
             days = min(retention.reports_days, retention.state_days)
             if age_ms > days * 86_400_000 and not retention.hold:
                 raise InvalidField(
@@ -183,18 +168,14 @@ class SigningKeyService(ServicePart):
             # The restore may have lost the controller's revocation.
             require_not_recovering(self._state, self._replica.identity, "grant a signing key")
             caller.require_restore_proof("grant a signing key")
-            grant = build_planned_grant(
-                context.proposal, request.controller, domain, request.public_key
-            )
+            grant = build_planned_grant(context.proposal, request.controller, domain, request.public_key)
             context.write(domain, subject, KEY_GRANT, grant)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = compute_key_id(request.public_key)
 
         parent, resource = require_parent(self._state, domain), f"domains/{domain}/{subject}"
-        return await write_as_parent(
-            self._replica, request, caller, parent, resource, decide, fill_reply
-        )
+        return await write_as_parent(self._replica, request, caller, parent, resource, decide, fill_reply)
 
     async def _grant_root_key(
         self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
@@ -209,11 +190,7 @@ class SigningKeyService(ServicePart):
         except InvalidRootFile as error:
             raise InvalidField("genesis", f"is invalid: {error}") from error
         key = genesis.key
-        if (key.controller, key.public_key, genesis.domain) != (
-            request.controller,
-            request.public_key,
-            domain,
-        ):
+        if (key.controller, key.public_key, genesis.domain) != (request.controller, request.public_key, domain):
             raise InvalidField("genesis", "must grant this key, and be sent to the root controller")
 
         def check() -> None:
@@ -272,9 +249,7 @@ class SigningKeyService(ServicePart):
         def fill_reply(_: StateView, reply: signing_key_pb2.PublishRootChainResponse) -> None:
             reply.published_count = published_count
 
-        return await write_as_parent(
-            self._replica, request, caller, domain, f"domains/{domain}", decide, fill_reply
-        )
+        return await write_as_parent(self._replica, request, caller, domain, f"domains/{domain}", decide, fill_reply)
 
     def _check_chain(self, successions: Sequence[signing_key_pb2.RootSuccession]) -> None:
         """Validates a root chain. Raises `InvalidWrite` or `WrongState`.
@@ -297,8 +272,7 @@ class SigningKeyService(ServicePart):
             )
         if mismatch is not None:
             raise InvalidWrite(
-                "the chain belongs to another federation: its genesis or root keys do not match this "
-                "controller's",
+                "the chain belongs to another federation: its genesis or root keys do not match this controller's",
                 field="chain",
             )
         if len(successions) > len(roots.successions):
@@ -312,9 +286,7 @@ class SigningKeyService(ServicePart):
                     )
 
     def _authorize_target(
-        self,
-        request: signing_key_pb2.RevokeControllerRequest | signing_key_pb2.GrantSigningKeyRequest,
-        caller: Caller,
+        self, request: signing_key_pb2.RevokeControllerRequest | signing_key_pb2.GrantSigningKeyRequest, caller: Caller
     ) -> str:
         """Validates and authorizes a request, and returns the domain of its target controller. Raises
         `FederationError`.
@@ -322,12 +294,6 @@ class SigningKeyService(ServicePart):
         check_id(request.controller, "controller")
         check_text(request.reason, "reason")
         state, controller = self._state, request.controller
-        served_domain = state.authority.find_domain_served_by(controller) or state.keys.find_domain(
-            controller
-        )
-        self._replica.authorizer.check_domain(
-            method_for_request(request), caller, served_domain or UNKNOWN_DOMAIN
-        )
-        return require_downstream_domain(
-            state, find_root_domain(state, self._own_domain), controller
-        )
+        served_domain = state.authority.find_domain_served_by(controller) or state.keys.find_domain(controller)
+        self._replica.authorizer.check_domain(method_for_request(request), caller, served_domain or UNKNOWN_DOMAIN)
+        return require_downstream_domain(state, find_root_domain(state, self._own_domain), controller)

@@ -20,9 +20,7 @@ def describe_site(replica: Replica, visible_roots: Sequence[str]) -> controller_
     authority, own_domain = replica.state.authority, replica.config.controller.domain
     top_domains = [domain for domain in visible_roots if is_known_domain(replica.state, domain)]
     is_own_visible = any(authority.is_within(own_domain, root) for root in visible_roots)
-    fallback_domain = min(
-        top_domains, key=lambda domain: not authority.is_within(domain, own_domain), default=""
-    )
+    fallback_domain = min(top_domains, key=lambda domain: not authority.is_within(domain, own_domain), default="")
     site = controller_pb2.GetSiteResponse(
         domain=own_domain,
         visible_domains=top_domains,

@@ -46,9 +46,7 @@ async def list_surviving_writes(
             _add(result, f"{resource}: {copy.aspect} by {copy.principal}, copied by a move")
 
     subtree = state.authority.find_domain_served_by(controller) or ""
-    reader = AuditReader(
-        replica, lambda domain: state.authority.is_within(domain, subtree) and is_visible(domain)
-    )
+    reader = AuditReader(replica, lambda domain: state.authority.is_within(domain, subtree) and is_visible(domain))
     scanned_count = 0
     async with aclosing(reader.newest_first(None)) as entries:
         async for cursor, entry in entries:
@@ -64,10 +62,7 @@ async def list_surviving_writes(
                 and is_via_controller(state, entry, controller)
             ):
                 record = entry.record
-                _add(
-                    result,
-                    f"{record.resource}: {record.verb} by {record.principal}, executed by {entry.controller}",
-                )
+                _add(result, f"{record.resource}: {record.verb} by {record.principal}, executed by {entry.controller}")
     return result
 
 

@@ -43,11 +43,7 @@ class UnappliedBatchMethods(ServicePart):
     ) -> controller_pb2.ListUnappliedBatchesResponse:
         """Returns a page of unapplied batches."""
         in_scope = domain_filter(self._replica, request)
-        batches = {
-            batch.name: batch
-            for batch in find_unapplied_batches(self._state)
-            if in_scope(batch.stream.domain)
-        }
+        batches = {batch.name: batch for batch in find_unapplied_batches(self._state) if in_scope(batch.stream.domain)}
         return paginate(request, sorted(batches), batches.get)
 
     async def decide_unapplied_batch(
@@ -84,9 +80,7 @@ class UnappliedBatchMethods(ServicePart):
         # A decision is valid only if it comes from upstream of the writer, which may serve an ancestor domain.
         tree = self._state.authority
         writer_domain = tree.find_domain_served_by(writer) or domain
-        parent = require_parent(
-            self._state, writer_domain if tree.is_within(domain, writer_domain) else domain
-        )
+        parent = require_parent(self._state, writer_domain if tree.is_within(domain, writer_domain) else domain)
         resource = f"domains/{domain}/{request.name}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)
 
@@ -163,10 +157,7 @@ def _build_batch(
 
 
 def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None:
-    if decision not in (
-        controller_pb2.BATCH_DECISION_ACCEPT,
-        controller_pb2.BATCH_DECISION_DISCARD,
-    ):
+    if decision not in (controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD):
         raise InvalidField("decision", "must be accept or discard")
     if batch.reason in FINAL_REASONS:
         raise WrongState(
@@ -175,8 +166,7 @@ def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None
             name=batch.name,
         )
     if decision == controller_pb2.BATCH_DECISION_ACCEPT and (
-        batch.state == controller_pb2.BATCH_STATE_REJECTED
-        or batch.reason not in OVERRIDABLE_REASONS
+        batch.state == controller_pb2.BATCH_STATE_REJECTED or batch.reason not in OVERRIDABLE_REASONS
     ):
         raise WrongState(
             f"{batch.name} cannot be accepted: the problem ({batch.reason}) is not limited to its "

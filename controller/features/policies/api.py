@@ -41,11 +41,7 @@ from controller.features.rollouts.plan import (
 from controller.features.rollouts.waves import check_strategy
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.assignment.record import owner_domain
-from controller.fleet.desired.effective import (
-    PolicyAtRevision,
-    list_domain_policies,
-    select_node_policies,
-)
+from controller.fleet.desired.effective import PolicyAtRevision, list_domain_policies, select_node_policies
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
@@ -81,10 +77,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     input_collections = HISTORY_COLLECTIONS
 
     def __init__(
-        self,
-        replica: Replica,
-        find_payload: FindPayload,
-        get_verifier: Callable[[], ArtifactVerifier],
+        self, replica: Replica, find_payload: FindPayload, get_verifier: Callable[[], ArtifactVerifier]
     ) -> None:
         super().__init__(replica)
         self._find_payload = find_payload
@@ -95,20 +88,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         check_policy_spec(spec)
         check_strategy(spec.strategy, "spec.strategy")
 
-    def fill_computed_fields(
-        self, resource: policy_pb2.Policy, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: policy_pb2.Policy, state_view: StateView, subject: str) -> None:
         """Adds the policy's revision status."""
-        add_revisions(
-            resource, state_view, read_policy_history(state_view, resource.domain, resource.id)
-        )
+        add_revisions(resource, state_view, read_policy_history(state_view, resource.domain, resource.id))
 
     def find_dependents(self, keys: Sequence[Key]) -> Iterator[tuple[str, str]]:
         """Yields the policies whose revision status depends on any of `keys`, such as an approval or a pause."""
-        policies = [
-            (owner, self.kind.subject(policy))
-            for owner, policy in filter(None, map(get_policy_for_key, keys))
-        ]
+        policies = [(owner, self.kind.subject(policy)) for owner, policy in filter(None, map(get_policy_for_key, keys))]
         return (policy for policy in policies if self.kind.exists(self._state, *policy))
 
     def restrict(self, resource: policy_pb2.Policy, caller: Caller) -> policy_pb2.Policy | None:
@@ -136,9 +122,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 if not reply.deleted or self._may_know_name(caller, reply.deleted):
                     yield reply
 
-    async def list_policy_revisions(
-        self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller
-    ) -> Any:
+    async def list_policy_revisions(self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller) -> Any:
         """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
         domain, subject = self.kind.parse_name(request.name)
         history = read_policy_history(self._state, domain, subject.partition("/")[2])
@@ -147,9 +131,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         revisions = history.revisions if is_viewer else self._list_inherited(caller, history)
         if not revisions or is_retired(self._state, domain):
             raise self.kind.not_found_error(domain, subject)
-        revisions_by_position = {
-            f"{position:06}": revision for position, revision in enumerate(revisions)
-        }
+        revisions_by_position = {f"{position:06}": revision for position, revision in enumerate(revisions)}
 
         def show(position: str) -> policy_pb2.PolicyRevision:
             message = build_revision_message(self._state, history, revisions_by_position[position])
@@ -198,9 +180,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         )
         stale_reasons = freshness.explain_unreachable(subtree)
         # A node that connects on a schedule is never current, so its last report counts until it is overdue.
-        if not stale_reasons and (
-            offline_count := count("last_known_time:* AND mode != EDGE_CACHED")
-        ):
+        if not stale_reasons and (offline_count := count("last_known_time:* AND mode != EDGE_CACHED")):
             stale_reasons = [f"{offline_count} of {reply.node_count} nodes have no current report"]
         if pending_count:
             stale_reasons.append("this controller is still processing changes to nodes")
@@ -225,21 +205,12 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         artifacts = select_artifacts(state, domain, request.artifacts)
         owners = {domain, *map(owner_domain, preceding), *(owner for owner, _ in artifacts)}
         access = self._authorize_plan(request, caller, owners)
-        supply_view = (
-            await assume_artifacts(state, self._get_verifier(), artifacts) if artifacts else state
-        )
+        supply_view = await assume_artifacts(state, self._get_verifier(), artifacts) if artifacts else state
         await nodes.catch_up()
-        freshness, subtree = (
-            get_current_freshness(self._replica),
-            state.authority.list_subtree(domain),
-        )
+        freshness, subtree = (get_current_freshness(self._replica), state.authority.list_subtree(domain))
         history = read_policy_history(state, domain, subject.partition("/")[2])
         stored_spec = history.spec or policy_pb2.PolicySpec()
-        edited_policy = (
-            PolicyAtRevision(domain, history.policy, request.spec)
-            if request.HasField("spec")
-            else None
-        )
+        edited_policy = PolicyAtRevision(domain, history.policy, request.spec) if request.HasField("spec") else None
 
         candidates = CandidateNodes(state, nodes, history, edited_policy)
         effects = PolicyEffects(
@@ -256,9 +227,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         reply.warnings.extend(order_warnings(request.spec))
         reply.warnings.extend(secret_warnings(history, request.spec))
 
-        spec = (
-            edited_policy.spec if edited_policy else stored_spec
-        )  # A deletion rolls out under the last strategy.
+        spec = edited_policy.spec if edited_policy else stored_spec  # A deletion rolls out under the last strategy.
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
         rows = effects.updated_rows()
         if spec.HasField("strategy"):
@@ -273,21 +242,15 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             reply.warnings.extend(removal_warnings(history))
         reply.warnings.extend(group_warnings(state, nodes.groups, snapshot, request.name, rows))
         reply.warnings.extend(filter(None, [describe_observe_only(state, domain)]))
-        reply.blockers.extend(
-            iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None)
-        )
+        reply.blockers.extend(iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None))
         if (review := self._replica.release_review) is not None:
             if rejections := await severity_rejections(
                 review, AdmissionPolicy(supply_view, 0), domain, stored_spec, spec
             ):
                 reply.blockers.extend(rejections)
             else:
-                reply.warnings.extend(
-                    await downstream_severity_warnings(review, domain, effects.releases)
-                )
-            reply.vulnerability_changes.extend(
-                await compare_vulnerabilities(review, effects.releases)
-            )
+                reply.warnings.extend(await downstream_severity_warnings(review, domain, effects.releases))
+            reply.vulnerability_changes.extend(await compare_vulnerabilities(review, effects.releases))
 
         reply.warnings.extend(coverage_warnings(self._replica, domain, reply.plan))
         return reply
@@ -301,9 +264,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         stored = self.read(self._state, domain, subject)
         if stored is None or (policy := self.restrict(stored, caller)) is None:
             raise NotFound(
-                f"{name} not found, or it applies to none of the domains that you may read",
-                subject=name,
-                domain=domain,
+                f"{name} not found, or it applies to none of the domains that you may read", subject=name, domain=domain
             )
         return policy
 
@@ -321,11 +282,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
     def _list_inherited(self, caller: Caller, history: PolicyHistory) -> Sequence[Revision]:
         """Returns the revisions that the caller inherits. A deletion has no tags, so it needs another such revision."""
-        revisions = [
-            revision
-            for revision in history.revisions
-            if self._inherits(caller, history.owner, revision.spec)
-        ]
+        revisions = [revision for revision in history.revisions if self._inherits(caller, history.owner, revision.spec)]
         return () if all(revision.is_deletion for revision in revisions) else revisions
 
     def _may_know_name(self, caller: Caller, name: str) -> bool:
@@ -347,18 +304,14 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             if policy.name in edits or policy.name == request.name:
                 raise InvalidField("preceding", f"contains a duplicate edit of {policy.name}")
             if len(edits) == MAX_ASSUMED_POLICIES:
-                raise InvalidField(
-                    "preceding", f"has more than {MAX_ASSUMED_POLICIES} related edits"
-                )
+                raise InvalidField("preceding", f"has more than {MAX_ASSUMED_POLICIES} related edits")
             edits[policy.name] = policy if edit.HasField("spec") else None
         return edits
 
     def _authorize_plan(self, request: Any, caller: Caller, domains: set[str]) -> PlanAccess:
         """Returns the caller's permissions for a plan. Raises `AccessDenied` unless all `domains` are readable."""
         authorizer = self._replica.authorizer
-        require_viewer = partial(
-            authorizer.require, Role.VIEWER, method_for_request(request), caller
-        )
+        require_viewer = partial(authorizer.require, Role.VIEWER, method_for_request(request), caller)
         for domain in sorted(domains):
             require_viewer(domain)
         may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, domain) for domain in domains)
@@ -378,17 +331,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             owner, subject = self.kind.parse_name(policy.name)
             if state.authority.is_within(domain, owner):
                 check_policy_spec(policy.spec)
-                hypothetical_policies.append(
-                    PolicyAtRevision(owner, subject.partition("/")[2], policy.spec)
-                )
+                hypothetical_policies.append(PolicyAtRevision(owner, subject.partition("/")[2], policy.spec))
         effective, reply = build_node_preview(state, domain, request, hypothetical_policies)
         if hypothetical_policies or request.HasField("spec") or request.HasField("desired_state"):
             # A hypothetical change can reveal values that are currently overridden. Operators may see them, because
             # they could also reveal them with a real write.
             is_operator = authorizer.allows(Role.OPERATOR, caller, domain)
-            visible_policies = (
-                select_node_policies(state, domain, request.name) if is_operator else []
-            )
+            visible_policies = select_node_policies(state, domain, request.name) if is_operator else []
             for revealed_policy in (
                 *hypothetical_policies,
                 *(
@@ -397,9 +346,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                     if effective_policy not in visible_policies
                 ),
             ):
-                authorizer.require(
-                    Role.VIEWER, method_for_request(request), caller, revealed_policy.domain
-                )
+                authorizer.require(Role.VIEWER, method_for_request(request), caller, revealed_policy.domain)
         return reply
 
 
@@ -414,9 +361,7 @@ def _advise(
         healthy_count: The number of selected nodes that report being healthy.
     """
     if counts.failed_count:
-        return advice_pb2.ADVICE_UNSAFE, [
-            f"{counts.failed_count} of {counts.node_count} selected nodes are unhealthy"
-        ]
+        return advice_pb2.ADVICE_UNSAFE, [f"{counts.failed_count} of {counts.node_count} selected nodes are unhealthy"]
     if stale_reasons:
         return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)
     if not counts.node_count:
@@ -432,6 +377,4 @@ def _advise(
         return advice_pb2.ADVICE_WAIT, [
             f"{unconfirmed_count} of {counts.node_count} nodes have not reported that they are healthy"
         ]
-    return advice_pb2.ADVICE_SAFE, [
-        f"{counts.node_count} nodes are in the desired state and healthy"
-    ]
+    return advice_pb2.ADVICE_SAFE, [f"{counts.node_count} nodes are in the desired state and healthy"]

@@ -23,9 +23,7 @@ MAX_ASSUMED_ARTIFACTS = 256
 AssumedArtifacts = dict[tuple[str, str], Any]
 
 
-def select_artifacts(
-    state: FederationState, domain: str, artifacts: Iterable[Artifact]
-) -> AssumedArtifacts:
+def select_artifacts(state: FederationState, domain: str, artifacts: Iterable[Artifact]) -> AssumedArtifacts:
     """Validates and returns the artifacts that nodes in the subtree of `domain` can use. Raises `InvalidField`."""
     tree, selected = state.authority, AssumedArtifacts()
     for artifact in artifacts:
@@ -33,9 +31,7 @@ def select_artifacts(
             owner, subject = ArtifactMethods.kind.parse_name(artifact.name)
             ArtifactMethods.check(artifact.spec)
         except InvalidWrite as error:
-            raise InvalidField(
-                "artifacts", f"contains the invalid artifact {artifact.name[:160]}: {error}"
-            ) from error
+            raise InvalidField("artifacts", f"contains the invalid artifact {artifact.name[:160]}: {error}") from error
         if tree.is_within(domain, owner) or tree.is_within(owner, domain):
             selected[owner, subject] = artifact.spec
     if len(selected) > MAX_ASSUMED_ARTIFACTS:

@@ -101,9 +101,7 @@ class PolicyEffects:
         self._preceding, self._edits = preceding, {**preceding, name: edited_policy}
         self._is_staged = edited_policy is not None and edited_policy.spec.HasField("strategy")
         self._policies: dict[Hashable, list[PolicyAtRevision]] = {}
-        self._assignments = cache(
-            partial(Assignments, state, supply_policy=AdmissionPolicy(supply_view, 0))
-        )
+        self._assignments = cache(partial(Assignments, state, supply_policy=AdmissionPolicy(supply_view, 0)))
         self._unexamined_count, self._changed_count = len(candidates.rows), 0
         self._effects: Counter[_Effect] = Counter()
         self._warnings: Counter[str] = Counter()
@@ -115,9 +113,7 @@ class PolicyEffects:
         #: The number of affected nodes for each release change.
         self.releases: Counter[ReleaseChange] = Counter()
 
-    async def examine(
-        self, columns: NodeColumns, find_payload: FindPayload, *, is_thorough: bool
-    ) -> None:
+    async def examine(self, columns: NodeColumns, find_payload: FindPayload, *, is_thorough: bool) -> None:
         """Evaluates one node from each group of equivalent nodes, until a limit is reached. Raises `AccessDenied`."""
         edited_policies = [policy for policy in self._edits.values() if policy]
         max_samples = MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
@@ -127,24 +123,17 @@ class PolicyEffects:
         restarts = RestartPlan(self._state, columns, max_samples, observed_domains)
         for rows in groups:
             await asyncio.sleep(0)
-            ids = [
-                node_id.decode()
-                for node_id in columns.ids.column(rows[:MAX_EXAMPLE_NODES]).tolist()
-            ]
+            ids = [node_id.decode() for node_id in columns.ids.column(rows[:MAX_EXAMPLE_NODES]).tolist()]
             node = find_node(self._state, subject := f"nodes/{ids[0]}")
             if node is not None and self._state.authority.is_within(node.placement.domain, owner):
-                self._add_node_group(
-                    self._assignments(node.placement.domain).read_node(subject), rows, ids, restarts
-                )
+                self._add_node_group(self._assignments(node.placement.domain).read_node(subject), rows, ids, restarts)
             if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
                 break
         self._restarts = await restarts.predict(find_payload)
 
     def updated_rows(self) -> Rows:
         """Returns the nodes that would be updated, including all candidates that were not examined."""
-        return np.setdiff1d(
-            self._candidates.rows, np.concatenate(self._not_updated), assume_unique=True
-        )
+        return np.setdiff1d(self._candidates.rows, np.concatenate(self._not_updated), assume_unique=True)
 
     def build_response(self) -> policy_pb2.PreviewPolicyResponse:
         """Returns the effects and warnings that `examine` has found."""
@@ -157,13 +146,9 @@ class PolicyEffects:
             effect_count=len(effects),
             restarts=self._restarts,
         )
-        sorted_effects = sorted(
-            effects, key=lambda effect: (bool(effect.overridden_by), -effects[effect], effect)
-        )
+        sorted_effects = sorted(effects, key=lambda effect: (bool(effect.overridden_by), -effects[effect], effect))
         for effect in sorted_effects[:MAX_EFFECTS]:
-            reply.effects.add(
-                **effect._asdict(), node_count=effects[effect], nodes=self._examples[effect]
-            )
+            reply.effects.add(**effect._asdict(), node_count=effects[effect], nodes=self._examples[effect])
         for warning, count in self._warnings.most_common(MAX_WARNINGS):
             nodes = f"{count} nodes, such as" if count > 1 else "node"
             if self._unexamined_count:
@@ -200,9 +185,7 @@ class PolicyEffects:
             for path, before, after in changes_between("", old_target.desired, new_target.desired)
         ]
         update = NodeUpdate(node, before, after, self._access.can_read)
-        effects = dict.fromkeys(
-            (*changes, *_find_overridden_values(self._name, new_target)), len(rows)
-        )
+        effects = dict.fromkeys((*changes, *_find_overridden_values(self._name, new_target)), len(rows))
         warnings = dict.fromkeys(update.warnings(), len(rows))
 
         self._unexamined_count -= len(rows)
@@ -211,9 +194,7 @@ class PolicyEffects:
         self._effects.update(effects)
         self._warnings.update(warnings)
         for key in effects.keys() | warnings.keys():
-            self._examples[key] = sorted(self._examples.get(key, []) + example_node_ids)[
-                :MAX_EXAMPLE_NODES
-            ]
+            self._examples[key] = sorted(self._examples.get(key, []) + example_node_ids)[:MAX_EXAMPLE_NODES]
         self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
         restarts.add(node, update, rows)
         self._ignored_components |= update.ignored
@@ -238,9 +219,7 @@ class PolicyEffects:
 
         return merge(self._preceding) if self._preceding else current_state, merge(self._edits)
 
-    def _policies_with(
-        self, assignments: Assignments, pins: Mapping[str, str], edits: Edits
-    ) -> list[PolicyAtRevision]:
+    def _policies_with(self, assignments: Assignments, pins: Mapping[str, str], edits: Edits) -> list[PolicyAtRevision]:
         """Returns the policies that a domain declares or inherits.
 
         A policy is taken from `edits` if it is edited, from `pins` if it is pinned, and otherwise at its current
@@ -249,10 +228,7 @@ class PolicyEffects:
         key = assignments.domain, tuple(pins.items()), tuple(edits)
         if key not in self._policies:
             policies = get_policies_at_revisions(
-                (
-                    history,
-                    assignments.revision(name, pins[name]) if name in pins else history.current,
-                )
+                (history, assignments.revision(name, pins[name]) if name in pins else history.current)
                 for name, history in assignments.histories.items()
                 if name not in edits
             )
@@ -262,9 +238,7 @@ class PolicyEffects:
             self._policies[key] = policies
         return self._policies[key]
 
-    def _authorize_exposed_values(
-        self, current_state: EffectiveState, previewed_state: EffectiveState
-    ) -> None:
+    def _authorize_exposed_values(self, current_state: EffectiveState, previewed_state: EffectiveState) -> None:
         """Raises `AccessDenied` if `previewed_state` reveals policies or values that the caller could not read
         otherwise.
         """
@@ -272,13 +246,8 @@ class PolicyEffects:
         for policy in previewed_state.policies:
             if policy not in current_state.policies and (policy.spec.tags or not access.may_write):
                 access.require_viewer(policy.domain)
-        if not (
-            access.may_write
-            or all(access.can_read(policy.domain) for policy in previewed_state.policies)
-        ):
-            for source, _, _ in sorted(
-                _get_policy_values(previewed_state) - _get_policy_values(current_state)
-            ):
+        if not (access.may_write or all(access.can_read(policy.domain) for policy in previewed_state.policies)):
+            for source, _, _ in sorted(_get_policy_values(previewed_state) - _get_policy_values(current_state)):
                 access.require_viewer(owner_domain(source))
 
 
@@ -314,7 +283,4 @@ def _find_overridden_values(name: str, effective: EffectiveState) -> Iterator[_E
             ):
                 path = f"{field}.{format_path(keys)}" if keys else str(field)
                 is_node_override = winner.source.startswith("nodes/")
-                yield _Effect(
-                    truncate_value(path),
-                    overridden_by="node" if is_node_override else winner.source,
-                )
+                yield _Effect(truncate_value(path), overridden_by="node" if is_node_override else winner.source)

@@ -28,18 +28,12 @@ def with_policy(
     """Returns `policies` with `edited_policy` added or replaced, in the order that `get_policies_on_path` uses."""
     other_policies = (policy for policy in policies if policy.name != edited_policy.name)
     return sort_by_precedence(
-        sorted(
-            [*other_policies, edited_policy],
-            key=lambda policy: len(state.authority.get_path(policy.domain) or ()),
-        )
+        sorted([*other_policies, edited_policy], key=lambda policy: len(state.authority.get_path(policy.domain) or ()))
     )
 
 
 def build_node_preview(
-    state: FederationState,
-    domain: str,
-    request: policy_pb2.PreviewNodeRequest,
-    policies: Sequence[PolicyAtRevision],
+    state: FederationState, domain: str, request: policy_pb2.PreviewNodeRequest, policies: Sequence[PolicyAtRevision]
 ) -> tuple[EffectiveState, policy_pb2.PreviewNodeResponse]:
     """Returns a node's effective state under hypothetical edits, and the preview response.
 
@@ -69,9 +63,7 @@ def build_node_preview(
             continue
         component = reply.components.add(component=name, configuration=component_spec.configuration)
         component.version = component_spec.target_version or running_versions.get(name, "")
-        release = component.version and resolve_node_release(
-            supply_policy, domain, subject, name, component.version
-        )
+        release = component.version and resolve_node_release(supply_policy, domain, subject, name, component.version)
         if release and release.content:
             component.has_release = True
             component.payload_digest = get_template_payload(release)
@@ -80,7 +72,5 @@ def build_node_preview(
 
 def get_template_payload(release: NodeRelease) -> str:
     """Returns the digest of a release's payload if it can contain a manifest, or else an empty string."""
-    is_archive = (
-        release.spec.has_templates or release.spec.kind == supply_chain_pb2.ARTIFACT_KIND_FILES
-    )
+    is_archive = release.spec.has_templates or release.spec.kind == supply_chain_pb2.ARTIFACT_KIND_FILES
     return release.content.digest if release.content and is_archive else ""

@@ -64,9 +64,7 @@ _PURGE: Final = _Outcome(plan_pb2.RESTART_ACTION_PURGE)
 _NO_REPORT: Final = _Outcome(reason="no state has been reported yet")
 _NOT_COMPARED: Final = _Outcome(reason="the files were not compared within the preview's limits")
 _NO_PAYLOAD: Final = _Outcome(reason="this controller does not have the release archive")
-_NO_CONFIGURATION: Final = _Outcome(
-    reason="this controller does not have the current configuration"
-)
+_NO_CONFIGURATION: Final = _Outcome(reason="this controller does not have the current configuration")
 
 #: The outcome for each result of the subprocess.
 _OUTCOMES: Final = {
@@ -94,11 +92,7 @@ class RestartPlan:
     """Collects the updates of a plan, and determines how they affect running components."""
 
     def __init__(
-        self,
-        state: FederationState,
-        columns: NodeColumns,
-        max_nodes: int,
-        observed_domains: set[str],
+        self, state: FederationState, columns: NodeColumns, max_nodes: int, observed_domains: set[str]
     ) -> None:
         """Templates that depend on the node are rendered for at most `max_nodes` nodes per release. The nodes in
         `observed_domains` are observe-only, and never restart.
@@ -164,13 +158,7 @@ class RestartPlan:
         managed_rows: Rows = rows[~self._columns.in_domains(self._observed_domains, rows)]
         return managed_rows
 
-    def _queue(
-        self,
-        node: AssignedNode,
-        current: node_pb2.ComponentState,
-        configuration: Struct,
-        rows: Rows,
-    ) -> None:
+    def _queue(self, node: AssignedNode, current: node_pb2.ComponentState, configuration: Struct, rows: Rows) -> None:
         self._size_bytes += current.configuration.ByteSize() + configuration.ByteSize()
         if self._size_bytes > MAX_COMPARED_BYTES:
             self._count(current.name, _NOT_COMPARED, rows)
@@ -181,9 +169,7 @@ class RestartPlan:
         payload = get_template_payload(release) if release else ""
         labels = self._read_labels(node.domain, node.subject)
         drift, _ = describe_file_drift(current.files, labels)
-        self._changes.append(
-            _Change(current, configuration, bool(drift), node.domain, payload, rows)
-        )
+        self._changes.append(_Change(current, configuration, bool(drift), node.domain, payload, rows))
 
     async def _compare(self, archive: Path, changes: Sequence[_Change], deadline_s: float) -> None:
         requests, remaining_count = [], self._max_nodes
@@ -224,8 +210,7 @@ class RestartPlan:
     def _count(self, component: str, outcome: _Outcome, rows: Rows) -> None:
         if len(rows):
             restart = self._restarts.setdefault(
-                (component, outcome),
-                plan_pb2.PlannedRestart(component=component, **outcome._asdict()),
+                (component, outcome), plan_pb2.PlannedRestart(component=component, **outcome._asdict())
             )
             restart.node_count += len(rows)
             examples = sorted([*restart.nodes, *self._get_ids(rows[:MAX_EXAMPLE_NODES])])
@@ -242,17 +227,13 @@ def _is_installed(component: node_pb2.ComponentState) -> bool:
     return bool(component.version or component.config_hash)
 
 
-def _run_comparison(
-    archive: Path, requests: Sequence[dict[str, Any]], deadline_s: float
-) -> list[dict[str, _Outcome]]:
+def _run_comparison(archive: Path, requests: Sequence[dict[str, Any]], deadline_s: float) -> list[dict[str, _Outcome]]:
     """Returns each request's outcomes by node ID, as far as the subprocess got before it failed or timed out."""
     results: list[dict[str, _Outcome]] = [{} for _ in requests]
     if (timeout_s := deadline_s - time.monotonic()) > 0:
         arguments = ["souverix.templates.comparison", str(archive)]
         with suppress(OSError, ValueError):
-            _, output = run_sandbox(
-                arguments, json.dumps(requests, sort_keys=True).encode(), timeout_s
-            )
+            _, output = run_sandbox(arguments, json.dumps(requests, sort_keys=True).encode(), timeout_s)
             for index, node_id, result in map(json.loads, output.splitlines()):
                 results[index][node_id] = _OUTCOMES[result]
     return results

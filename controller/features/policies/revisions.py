@@ -8,11 +8,7 @@ from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.revisions.edits import (
-    describe_unstaged_hold,
-    find_retained_holds,
-    is_same_revision,
-)
+from controller.fleet.revisions.edits import describe_unstaged_hold, find_retained_holds, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
@@ -24,8 +20,7 @@ from souverix.v1 import policy_pb2
 def add_revisions(policy: policy_pb2.Policy, state_view: StateView, history: PolicyHistory) -> None:
     """Fills in the revision status of a policy."""
     policy.latest_revision, policy.current_revision, policy.stable_revision = (
-        revision.id if revision else ""
-        for revision in (history.latest, history.current, history.stable)
+        revision.id if revision else "" for revision in (history.latest, history.current, history.stable)
     )
     policy.awaits_approval = history.awaits_approval
     if (current := history.current) and current.is_aborted:
@@ -64,11 +59,7 @@ def iter_revision_blockers(
         if latest_revision and latest_revision.is_paused:
             status = "aborted" if latest_revision.is_aborted else "paused"
             yield f"the edit does not create a new revision, and revision {latest_revision.id} remains {status}"
-        if (
-            spec.strategy != previous_spec.strategy
-            and latest_revision
-            and latest_revision.is_under_review
-        ):
+        if spec.strategy != previous_spec.strategy and latest_revision and latest_revision.is_under_review:
             yield "the new strategy requires another user's approval"
         return
     if spec and (problem := describe_unstaged_hold(history, spec)):
@@ -100,19 +91,13 @@ def order_warnings(spec: policy_pb2.PolicySpec) -> Iterator[str]:
 
     This is not an error, because an undo can remove components while keeping the strategy.
     """
-    if names := [
-        truncate_value(name)
-        for name in spec.strategy.component_order
-        if name not in spec.components
-    ]:
+    if names := [truncate_value(name) for name in spec.strategy.component_order if name not in spec.components]:
         yield f"componentOrder lists {format_name_list(names)}, which the policy does not declare"
 
 
 def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:
     """Yields a warning if an edit, such as an undo or a revert, restores secrets that were replaced."""
-    added_secrets = set(iter_spec_secrets(spec)).difference(
-        iter_spec_secrets(history.spec) if history.spec else ()
-    )
+    added_secrets = set(iter_spec_secrets(spec)).difference(iter_spec_secrets(history.spec) if history.spec else ())
     if restored_secrets := find_replaced_secrets(history, added_secrets):
         yield (
             f"the edit restores a replaced secret: {format_name_list(sorted(restored_secrets))}; set a new "
@@ -132,17 +117,9 @@ def _get_revision_state(
         reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
         return policy_pb2.REVISION_STATE_STABLE, reason
     if revision is not history.current:
-        return (
-            policy_pb2.REVISION_STATE_SUPERSEDED,
-            "lost to a concurrent edit" if revision.is_loser else "",
-        )
-    reason = (
-        _stop_reason(revision) if revision.is_paused else why_release_changed(state_view, revision)
-    )
-    return (
-        policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING,
-        reason,
-    )
+        return (policy_pb2.REVISION_STATE_SUPERSEDED, "lost to a concurrent edit" if revision.is_loser else "")
+    reason = _stop_reason(revision) if revision.is_paused else why_release_changed(state_view, revision)
+    return (policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING, reason)
 
 
 def _stop_reason(revision: Revision) -> str:

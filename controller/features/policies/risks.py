@@ -35,18 +35,9 @@ class NodeUpdate:
         previous_supply_policy: AdmissionPolicy | None = None,
         redelivered: Collection[str] = (),
     ) -> None:
-        self._node, self._can_read, self._supply_policy = (
-            node,
-            can_read,
-            node.assignments.supply_policy,
-        )
-        self._previously_declared, self._declared = (
-            before.desired.components,
-            after.desired.components,
-        )
-        self._before = render(
-            before, node.report.actual, previous_supply_policy or self._supply_policy, node.domain
-        )
+        self._node, self._can_read, self._supply_policy = (node, can_read, node.assignments.supply_policy)
+        self._previously_declared, self._declared = (before.desired.components, after.desired.components)
+        self._before = render(before, node.report.actual, previous_supply_policy or self._supply_policy, node.domain)
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
         self._changed_names = sorted(
             name
@@ -57,13 +48,9 @@ class NodeUpdate:
         #: The specs that the node would receive, by component.
         self.specs = self._after.components
         #: The components that the node would update.
-        self.components = [
-            component for component in expected_components if not node.is_running(component)
-        ]
+        self.components = [component for component in expected_components if not node.is_running(component)]
         #: The changed components that the node ignores, because they are not installed and have no updater.
-        self.ignored = set(self._changed_names) - {
-            component.name for component in expected_components
-        }
+        self.ignored = set(self._changed_names) - {component.name for component in expected_components}
 
     def warnings(self) -> Iterator[str]:
         """Yields warnings about changes that cannot be applied or could not be rolled back."""
@@ -75,9 +62,7 @@ class NodeUpdate:
             spec = self._after.components[name]
             if name in self.ignored:
                 yield f"{name} is not installed, and no updater is declared for it"
-            elif spec.updater and (
-                reason := find_application_blocker(report.actual, name, spec.updater)
-            ):
+            elif spec.updater and (reason := find_application_blocker(report.actual, name, spec.updater)):
                 yield f"{name} will not be updated: {reason}"
         for component in self.components:
             state = report.get_component_state(component.name)
@@ -113,22 +98,13 @@ class NodeUpdate:
         )
         if not supply_policy.admits(domain, state.version, name):
             yield f"{no_rollback}: it has no verified artifact, and the enforcement mode is ENFORCE"
-        elif (
-            state.verification.pinned
-            and supply_policy.artifact(domain, state.version, name) is None
-        ):
+        elif state.verification.pinned and supply_policy.artifact(domain, state.version, name) is None:
             yield f"{no_rollback}: it has no artifact, and the node has pinned signers"
-        elif (
-            not (previous_component and previous_component.target_version)
-            and name not in self._before.guarded
-        ):
+        elif not (previous_component and previous_component.target_version) and name not in self._before.guarded:
             yield f"{no_rollback}: no policy or override declares that version"
 
     def _iter_configuration_warnings(self, name: str) -> Iterator[str]:
-        state, previous_component = (
-            self._node.report.get_component_state(name),
-            self._before.components.get(name),
-        )
+        state, previous_component = (self._node.report.get_component_state(name), self._before.components.get(name))
         if previous_component and previous_component.HasField("configuration"):
             old_config = previous_component.configuration
         else:

@@ -36,11 +36,7 @@ class NodeSampler:
     """Samples the nodes in the subtree of `domain`. The read model is not trusted for the nodes in `changed_ids`."""
 
     def __init__(
-        self,
-        state: FederationState,
-        nodes: LiveColumns,
-        domain: str,
-        changed_ids: Collection[str] = (),
+        self, state: FederationState, nodes: LiveColumns, domain: str, changed_ids: Collection[str] = ()
     ) -> None:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
         self._domains = state.authority.list_subtree(domain)
@@ -55,9 +51,7 @@ class NodeSampler:
         installed_values = self._columns.values["installed"].values
         return {item.component for code in codes for item in installed_values[code]}
 
-    async def sample_groups(
-        self, edited_policies: Collection[PolicyAtRevision], limit: int
-    ) -> list[Rows]:
+    async def sample_groups(self, edited_policies: Collection[PolicyAtRevision], limit: int) -> list[Rows]:
         """Returns at most `limit` groups of nodes that are equivalent under the stored policies and `edited_policies`.
 
         The result starts with one group for each combination of installed versions, so that the plan detects a
@@ -66,17 +60,12 @@ class NodeSampler:
         inputs = self._columns.column("inputs", self.rows)
         installed_codes = self._columns.column("installed", self.rows)
         tags = {tag for policy in edited_policies for tag in policy.spec.tags}
-        tags.update(
-            chain.from_iterable(map(self._nodes.domain_inputs.selector_tags, self._domains))
-        )
+        tags.update(chain.from_iterable(map(self._nodes.domain_inputs.selector_tags, self._domains)))
         owners = {policy.domain for policy in edited_policies}
         contexts = {domain: self._get_domain_key(domain, owners) for domain in self._domains}
 
         hashes = inputs.view(np.uint64)[::2] * _HASH_MULTIPLIER
-        for codes in (
-            self._classify("domain", contexts.get),
-            self._classify("tags", frozenset(tags).intersection),
-        ):
+        for codes in (self._classify("domain", contexts.get), self._classify("tags", frozenset(tags).intersection)):
             hashes = (hashes + codes) * _HASH_MULTIPLIER
         needs_own_group = (inputs == UNCACHEABLE) | self._is_outdated[self.rows]
         hashes[needs_own_group] = self.rows[needs_own_group]
@@ -112,20 +101,13 @@ class CandidateNodes(NodeSampler):
     """The nodes that a policy may select before or after an edit. `edited_policy` is None for a deletion."""
 
     def __init__(
-        self,
-        state: FederationState,
-        nodes: LiveColumns,
-        history: PolicyHistory,
-        edited_policy: PolicyAtRevision | None,
+        self, state: FederationState, nodes: LiveColumns, history: PolicyHistory, edited_policy: PolicyAtRevision | None
     ) -> None:
         super().__init__(state, nodes, history.owner)
-        is_selected = self._is_outdated | self._where(
-            "declared", lambda declaration: declaration[0] == history.policy
-        )
+        is_selected = self._is_outdated | self._where("declared", lambda declaration: declaration[0] == history.policy)
         # A node can still pin a revision that has been pruned from the history.
         is_selected |= self._where(
-            "policy_statuses",
-            lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None,
+            "policy_statuses", lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None
         )
         has_no_named_policy = self._where("declared", lambda declared: not declared[0])
         specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
@@ -148,15 +130,9 @@ def _choose_groups(rows: Rows, hashes: Column, installed_codes: Column, limit: i
     group_starts = np.flatnonzero(np.r_[True, sorted_hashes[1:] != sorted_hashes[:-1]])
     sizes = np.diff(group_starts, append=len(rows))
     by_size = np.argsort(-sizes, kind="stable")
-    first_per_version_set = np.sort(
-        np.unique(installed_codes[order[group_starts[by_size]]], return_index=True)[1]
-    )
-    chosen_groups = np.r_[
-        by_size[first_per_version_set], np.delete(by_size, first_per_version_set)
-    ][:limit]
+    first_per_version_set = np.sort(np.unique(installed_codes[order[group_starts[by_size]]], return_index=True)[1])
+    chosen_groups = np.r_[by_size[first_per_version_set], np.delete(by_size, first_per_version_set)][:limit]
     return [
-        np.sort(
-            rows[order[group_starts[group_index] : group_starts[group_index] + sizes[group_index]]]
-        )
+        np.sort(rows[order[group_starts[group_index] : group_starts[group_index] + sizes[group_index]]])
         for group_index in chosen_groups.tolist()
     ]

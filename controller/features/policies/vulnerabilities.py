@@ -20,9 +20,7 @@ from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.v1 import artifact_pb2, plan_pb2, policy_pb2, release_pb2
 
 
-def release_changes(
-    node: AssignedNode, components: Iterable[StepComponent]
-) -> Iterator[ReleaseChange]:
+def release_changes(node: AssignedNode, components: Iterable[StepComponent]) -> Iterator[ReleaseChange]:
     """Yields a node's release changes. The old release is identified by its measured digest, not by its version."""
     supply_policy, domain = node.assignments.supply_policy, node.domain
     for expected_component in components:
@@ -32,28 +30,16 @@ def release_changes(
             continue
         old_release = new_release = platform = None
         if state.digest:
-            installed_release = find_release_by_digest(
-                supply_policy, domain, component, state.digest, running_version
-            )
+            installed_release = find_release_by_digest(supply_policy, domain, component, state.digest, running_version)
             if installed_release is not None and installed_release.content is not None:
-                platform = (
-                    installed_release.content.platform if installed_release.spec.platforms else None
-                )
+                platform = installed_release.content.platform if installed_release.spec.platforms else None
                 old_release = ReviewedRelease.from_spec(
-                    domain,
-                    installed_release.artifact,
-                    _narrow_to_platform(platform, installed_release.spec),
+                    domain, installed_release.artifact, _narrow_to_platform(platform, installed_release.spec)
                 )
-        if (
-            artifact := supply_policy.artifact(domain, expected_component.version, component)
-        ) is not None:
+        if (artifact := supply_policy.artifact(domain, expected_component.version, component)) is not None:
             coverage, spec, _ = artifact
-            new_release = ReviewedRelease.from_spec(
-                domain, coverage.artifact, _narrow_to_platform(platform, spec)
-            )
-        yield ReleaseChange(
-            component, running_version, expected_component.version, old_release, new_release
-        )
+            new_release = ReviewedRelease.from_spec(domain, coverage.artifact, _narrow_to_platform(platform, spec))
+        yield ReleaseChange(component, running_version, expected_component.version, old_release, new_release)
 
 
 def _narrow_to_platform(
@@ -66,9 +52,7 @@ def _narrow_to_platform(
     platform_spec.CopyFrom(spec)
     platform_spec.ClearField("platforms")
     platform_spec.platforms.extend(
-        content
-        for content in spec.platforms
-        if content.platform.architecture in ("", platform.architecture)
+        content for content in spec.platforms if content.platform.architecture in ("", platform.architecture)
     )
     return platform_spec
 
@@ -82,9 +66,7 @@ async def compare_vulnerabilities(
     """
     node_counts: Counter[bytes] = Counter()
     for change, node_count in nodes_by_change.items():
-        node_counts[(await review.compare(change)).SerializeToString(deterministic=True)] += (
-            node_count
-        )
+        node_counts[(await review.compare(change)).SerializeToString(deterministic=True)] += node_count
     results = []
     for encoded, node_count in node_counts.most_common():
         results.append(plan_pb2.VulnerabilityChange.FromString(encoded))
@@ -100,12 +82,8 @@ async def severity_rejections(
     new_spec: policy_pb2.PolicySpec,
 ) -> list[str]:
     """Returns why the severity limit of the domain `owner` would reject a policy edit."""
-    old_versions, new_versions = (
-        requested_versions(supply_policy, owner, spec) for spec in (old_spec, new_spec)
-    )
-    return await _get_rejection_reasons(
-        review, resolve_releases(supply_policy, owner, new_versions - old_versions)
-    )
+    old_versions, new_versions = (requested_versions(supply_policy, owner, spec) for spec in (old_spec, new_spec))
+    return await _get_rejection_reasons(review, resolve_releases(supply_policy, owner, new_versions - old_versions))
 
 
 async def downstream_severity_warnings(
@@ -115,17 +93,10 @@ async def downstream_severity_warnings(
 
     These are not blockers, because one zone must not be able to stop the rollout to other zones.
     """
-    releases = (
-        change.new for change in changes if change.new is not None and change.new.domain != owner
-    )
-    return [
-        f"{reason}; this does not block the rollout"
-        for reason in await _get_rejection_reasons(review, releases)
-    ]
+    releases = (change.new for change in changes if change.new is not None and change.new.domain != owner)
+    return [f"{reason}; this does not block the rollout" for reason in await _get_rejection_reasons(review, releases)]
 
 
-async def _get_rejection_reasons(
-    review: ReleaseReview, releases: Iterable[ReviewedRelease]
-) -> list[str]:
+async def _get_rejection_reasons(review: ReleaseReview, releases: Iterable[ReviewedRelease]) -> list[str]:
     reasons = [await review.rejection_reason(release) for release in dict.fromkeys(releases)]
     return list(dict.fromkeys(filter(None, reasons)))

@@ -19,11 +19,7 @@ class ReplicaMethods(ServicePart):
     """Implements the ReplicaService RPCs."""
 
     def __init__(
-        self,
-        replica: Replica,
-        directory: ReplicaDirectory,
-        content: ContentMethods,
-        availability: AvailabilityMonitor,
+        self, replica: Replica, directory: ReplicaDirectory, content: ContentMethods, availability: AvailabilityMonitor
     ) -> None:
         super().__init__(replica)
         self._availability = availability
@@ -68,13 +64,10 @@ class ReplicaMethods(ServicePart):
             try:
                 await etcd.remove_member(entry.member_address)
             except OutcomeUnknown as error:
-                raise WriteOutcomeUnknown(
-                    f"etcd did not confirm the removal of {name}: {error}"
-                ) from error
+                raise WriteOutcomeUnknown(f"etcd did not confirm the removal of {name}: {error}") from error
             except LogError as error:
                 raise WrongState(
-                    f"failed to remove the etcd member of replica {name}: {error}; start the other "
-                    "replicas and retry"
+                    f"failed to remove the etcd member of replica {name}: {error}; start the other replicas and retry"
                 ) from error
         record = caller.audit_record(
             "souverix.v1.ReplicaService/DeleteReplica",
@@ -83,8 +76,6 @@ class ReplicaMethods(ServicePart):
             details={"replica": name, "address": entry.address},
         )
         with partial_write(f"the removal of {name}"):
-            await journal.submit(
-                lambda proposal: write_audit(proposal, record, domain=self._own_domain)
-            )
+            await journal.submit(lambda proposal: write_audit(proposal, record, domain=self._own_domain))
             await etcd.delete(name)
         return replica_pb2.DeleteReplicaResponse()

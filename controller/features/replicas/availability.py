@@ -72,15 +72,11 @@ class AvailabilityMonitor:
             self._is_current = True
             self._last_known.CopyFrom(status)
         status.etcd_endpoints.extend(
-            replica_pb2.EtcdEndpoint(
-                address=address, liveness=LIVENESS_UP if health.is_up else LIVENESS_DOWN
-            )
+            replica_pb2.EtcdEndpoint(address=address, liveness=LIVENESS_UP if health.is_up else LIVENESS_DOWN)
             for address, health in self._endpoints.items()
         )
         # A replica that was down keeps its attention item until it is known to have recovered.
-        down = [
-            replica.id for replica in self._last_known.replicas if replica.liveness == LIVENESS_DOWN
-        ]
+        down = [replica.id for replica in self._last_known.replicas if replica.liveness == LIVENESS_DOWN]
         down += [address for address, health in self._endpoints.items() if not health.is_up]
         self._down_since_s = {name: self._down_since_s.get(name, time.monotonic()) for name in down}
         return status
@@ -119,9 +115,7 @@ class AvailabilityMonitor:
             status.fault_tolerance = 0
         return status
 
-    async def _read_members(
-        self, etcd: EtcdReplicas, replicas: Collection[replica_pb2.Replica]
-    ) -> int | None:
+    async def _read_members(self, etcd: EtcdReplicas, replicas: Collection[replica_pb2.Replica]) -> int | None:
         """Sets the member state of `replicas`. Returns how many voters etcd can still lose, or None if unknown."""
         if not self._replica.config.log.member_address:
             with suppress(LogRequestRejected):
@@ -137,14 +131,10 @@ class AvailabilityMonitor:
                 entry.member_state = replica_pb2.MEMBER_STATE_VOTER
                 # A replica renews its lease through its own member, which proves that both work.
                 healthy_count += entry.liveness == LIVENESS_UP
-        return _count_spare_voters(
-            healthy_count, sum(not etcd_member.isLearner for etcd_member in members.values())
-        )
+        return _count_spare_voters(healthy_count, sum(not etcd_member.isLearner for etcd_member in members.values()))
 
 
-def spare_external_voters(
-    members: Collection[Member], endpoints: Mapping[str, EndpointHealth]
-) -> int | None:
+def spare_external_voters(members: Collection[Member], endpoints: Mapping[str, EndpointHealth]) -> int | None:
     """Returns how many voters an external etcd can still lose, or None if `endpoints` do not account for every voter.
 
     A voter is healthy if it has answered at an endpoint, and down if an endpoint among its client URLs has failed.

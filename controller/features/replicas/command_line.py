@@ -35,9 +35,7 @@ PROGRESS_COMMITS = 50_000
     "configuration file. PORT is the etcd peer port, such as 7445.",
 )
 @click.option(
-    "--etcd-binary",
-    default=None,
-    help="Path to the etcd binary, used if no external endpoints are configured.",
+    "--etcd-binary", default=None, help="Path to the etcd binary, used if no external endpoints are configured."
 )
 def move_log_command(path: Path, member_port: int | None, etcd_binary: str | None) -> None:
     """Move the event log to an etcd cluster that several replicas can share.
@@ -88,16 +86,12 @@ def _member_settings(config: ControllerConfig, port: int) -> dict[str, str]:
     """Returns the [log] settings for running an etcd member. Raises `ConfigError` if they conflict with `config`."""
     host = parse_host(config.listen.advertised_address(config.listen.address))
     if not host:
-        raise ConfigError(
-            "set listen.host to a host name or IP address that the other replicas can reach"
-        )
+        raise ConfigError("set listen.host to a host name or IP address that the other replicas can reach")
     if config.log.endpoints:
         raise ConfigError("--member-port cannot be used when log.endpoints is set")
     address = join_host_port(host, str(port))
     if config.log.member_address not in ("", address):
-        raise ConfigError(
-            f"log.member_address is already set to {config.log.member_address} and cannot be changed"
-        )
+        raise ConfigError(f"log.member_address is already set to {config.log.member_address} and cannot be changed")
     return {"kind": "etcd", "member_address": address}
 
 

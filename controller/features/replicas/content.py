@@ -29,9 +29,7 @@ NOTICE_AFTER_S = 120.0
 class ContentMethods(ServicePart):
     """Implements the ContentService RPCs, which raise `AccessDenied` unless the caller is a fellow replica."""
 
-    def __init__(
-        self, replica: Replica, blobs: BlobStore, payloads: ReplicatedPayloads, feeds: FeedExchange
-    ) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, payloads: ReplicatedPayloads, feeds: FeedExchange) -> None:
         super().__init__(replica)
         self._blobs = blobs
         self._feeds = feeds
@@ -43,9 +41,7 @@ class ContentMethods(ServicePart):
 
     def lagging_replicas(self, min_lag_s: float = 0.0) -> dict[str, str]:
         """Returns the replicas that may have been missing content for at least `min_lag_s`, with the reasons."""
-        return self._blobs.additions.lagging_replicas(
-            min_lag_s
-        ) | self._payloads.additions.lagging_replicas(min_lag_s)
+        return self._blobs.additions.lagging_replicas(min_lag_s) | self._payloads.additions.lagging_replicas(min_lag_s)
 
     def signals(self) -> Iterator[ContentReplicationSignal]:
         """Yields a signal for each replica that has been missing content for at least `NOTICE_AFTER_S`."""
@@ -66,9 +62,7 @@ class ContentMethods(ServicePart):
             )
         if request.store not in self._additions:
             raise InvalidField("store", "is required")
-        self._record_activity(
-            request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS
-        )
+        self._record_activity(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
         reply = await self._additions[request.store].poll(request)
         reply.feed_stamp = self._feeds.own_stamp
         if self._replica.is_leader:
@@ -139,9 +133,7 @@ class ContentMethods(ServicePart):
         # Scan by digest prefix to limit memory use and avoid blocking the blob owner index for long.
         for prefix in (f"{digit:x}?" for digit in range(16)):
             digests = await asyncio.to_thread(self._blobs.digests, prefix)
-            chunks = [
-                Item(kind=content_pb2.CONTENT_KIND_CHUNK, digest=digest) for digest in digests
-            ]
+            chunks = [Item(kind=content_pb2.CONTENT_KIND_CHUNK, digest=digest) for digest in digests]
             yield [*chunks, *await self._blobs.owners.index(prefix)]
 
     def _require_replica(self, caller: Caller) -> None:
@@ -150,14 +142,9 @@ class ContentMethods(ServicePart):
         Without TLS, replicas are anonymous, so any anonymous caller is accepted.
         """
         own_identity = (f"controller:{self._replica.config.controller.id}", self._own_domain)
-        expected_identity = (
-            own_identity if self._replica.credentials is not None else (ANONYMOUS, "")
-        )
+        expected_identity = own_identity if self._replica.credentials is not None else (ANONYMOUS, "")
         if (caller.principal, caller.issued_by) != expected_identity:
-            raise AccessDenied(
-                f"{caller.principal} is not a replica of this controller",
-                principal=caller.principal,
-            )
+            raise AccessDenied(f"{caller.principal} is not a replica of this controller", principal=caller.principal)
 
     def _record_activity(self, replica: str, *, for_blobs: bool) -> None:
         """Records that a replica is alive.

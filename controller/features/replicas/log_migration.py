@@ -77,17 +77,13 @@ def _find_source_log(data_dir: Path) -> str:
             )
 
 
-async def _copy_log(
-    config: ControllerConfig, name: str, target: EtcdLog, progress: Callable[[int], None]
-) -> MovedLog:
+async def _copy_log(config: ControllerConfig, name: str, target: EtcdLog, progress: Callable[[int], None]) -> MovedLog:
     """Copies the local log to `target`. Raises `LogRequestRejected` unless it is the log this replica last used."""
     data_dir, kind = config.controller.data_dir, "sqlite" if name == SQLITE_FILE else "etcd"
     local_log_settings = dataclasses.replace(config.log, kind=kind, endpoints=(), member_address="")
     async with open_store(dataclasses.replace(config, log=local_log_settings)) as source:
         if not await source.exists():
-            raise LogRequestRejected(
-                f"no log found in {data_dir / name}; check whether log.prefix has changed"
-            )
+            raise LogRequestRejected(f"no log found in {data_dir / name}; check whether log.prefix has changed")
         await source.open(bytes(16))
         witness = await asyncio.to_thread(get_witness_file(data_dir).load)
         if witness is not None and await _check_witness(witness, source) is not Continuity.SAME:

@@ -130,10 +130,7 @@ class ContentReplicator:
         for address in filter(None, (await self._refresh_peers()).values()):
             await self._replica.keys.fetch()
             with suppress(*_LINK_ERRORS, PayloadNotFound):
-                async with (
-                    Dialer(OPTIONS) as dialer,
-                    await self._connect(dialer, address) as connection,
-                ):
+                async with Dialer(OPTIONS) as dialer, await self._connect(dialer, address) as connection:
                     stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                     return await self._download(stub, commit=commit)
         return None
@@ -150,9 +147,7 @@ class ContentReplicator:
             await self._replica.keys.fetch()
         except LogError:
             return  # The replay reports the error if it persists.
-        query = content_pb2.StoreSnapshotQuery(
-            format_digest=store.format_digest, after_offset=store.next_offset
-        )
+        query = content_pb2.StoreSnapshotQuery(format_digest=store.format_digest, after_offset=store.next_offset)
         for replica_id, address in peers.items():
             if address and replica_id in live_ids:
                 yield replica_id, self._download_snapshot(address, query)
@@ -160,9 +155,7 @@ class ContentReplicator:
     async def _is_far_behind(self, store: LocalStore) -> bool:
         """Returns whether the commits that `store` lacks justify a snapshot. Raises `LogError`."""
         offset = store.next_offset
-        remaining_bytes = max(
-            MIN_SNAPSHOT_BACKLOG_BYTES, int(MIN_SNAPSHOT_BACKLOG_FRACTION * store.size_bytes)
-        )
+        remaining_bytes = max(MIN_SNAPSHOT_BACKLOG_BYTES, int(MIN_SNAPSHOT_BACKLOG_FRACTION * store.size_bytes))
         end_offset = (await self._replica.log.head()).next_offset
         while remaining_bytes > 0 and offset < end_offset:
             commits = await self._replica.log.read(offset, min(remaining_bytes, REPLAY_READ_BYTES))
@@ -172,14 +165,9 @@ class ContentReplicator:
             remaining_bytes -= sum(len(data) for _, data in commits)
         return remaining_bytes <= 0
 
-    async def _download_snapshot(
-        self, address: str, query: content_pb2.StoreSnapshotQuery
-    ) -> PayloadChunks:
+    async def _download_snapshot(self, address: str, query: content_pb2.StoreSnapshotQuery) -> PayloadChunks:
         try:
-            async with (
-                Dialer(OPTIONS) as dialer,
-                await self._connect(dialer, address) as connection,
-            ):
+            async with Dialer(OPTIONS) as dialer, await self._connect(dialer, address) as connection:
                 stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                 chunks = self._download_chunks(stub, store_snapshot=query)
                 async with aclosing(chunks):
@@ -198,11 +186,7 @@ class ContentReplicator:
 
     async def _connect(self, dialer: Dialer, address: str) -> Connection:
         credentials = await self._credentials()
-        tls = (
-            ClientTls.from_credentials(credentials, credentials.controller_name())
-            if credentials
-            else None
-        )
+        tls = ClientTls.from_credentials(credentials, credentials.controller_name()) if credentials else None
         return await dialer.open([address], tls, CONNECT_TIMEOUT_S)
 
     def _loaded_credentials(self) -> Credentials | None:
@@ -215,37 +199,25 @@ class ContentReplicator:
         to download that part of the log.
         """
         current_credentials = self._loaded_credentials()
-        if (
-            current_credentials is None
-            or self._issuer is None
-            or self._replica.keys.store.get(CA_ENTRY) is None
-        ):
+        if current_credentials is None or self._issuer is None or self._replica.keys.store.get(CA_ENTRY) is None:
             return current_credentials
         with suppress(CaUnavailable, TrustError):  # The certificate renewer reports these errors.
             chain = self._issuer.current_ca().certificates
             if chain != current_credentials.ca_chain:
-                key, roots = (
-                    new_tls_key(),
-                    tuple(dict.fromkeys((*current_credentials.roots, chain[-1]))),
-                )
+                key, roots = (new_tls_key(), tuple(dict.fromkeys((*current_credentials.roots, chain[-1]))))
                 certificates = await self._issuer.sign(self._issuer.issue_own, key.public_key())
                 return Credentials(key, certificates, roots)
         return current_credentials
 
     async def _follow(self, source: str, address: str, store: Any) -> None:
         """Replicates one store from the `source` replica until cancelled, reconnecting after errors."""
-        request = content_pb2.GetAdditionsRequest(
-            replica=self._replica_id, source=source, store=store
-        )
+        request = content_pb2.GetAdditionsRequest(replica=self._replica_id, source=source, store=store)
         logged_error = ""
         while address:
             retry_delay_s, problem = INTERVAL_S, ""
             credentials = self._loaded_credentials()
             try:
-                async with (
-                    Dialer(OPTIONS) as dialer,
-                    await self._connect(dialer, address) as connection,
-                ):
+                async with Dialer(OPTIONS) as dialer, await self._connect(dialer, address) as connection:
                     stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                     try:
                         await self._copy_additions(stub, request, credentials)
@@ -281,9 +253,7 @@ class ContentReplicator:
                 if reply.has_gap or (index_task is None and not request.has_index):
                     await cancel_and_wait(*filter(None, [index_task]))
                     request.has_index = False
-                    index_task = asyncio.create_task(
-                        self._copy_index(stub, request.source, request.store)
-                    )
+                    index_task = asyncio.create_task(self._copy_index(stub, request.source, request.store))
                 try:
                     await self._copy(stub, request.store, reply.items)
                 except _LINK_ERRORS as error:
@@ -318,9 +288,7 @@ class ContentReplicator:
             for item in sort_deletions_first(items):
                 await self._payloads.copy(item, download_payload)
         elif items:
-            chunks = [
-                entry.digest for entry in items if entry.kind == content_pb2.CONTENT_KIND_CHUNK
-            ]
+            chunks = [entry.digest for entry in items if entry.kind == content_pb2.CONTENT_KIND_CHUNK]
             for digest in await self._blobs.missing(chunks):
                 with suppress(PayloadNotFound):  # The source's copy was corrupt.
                     await self._blobs.put(digest, await self._download(stub, chunk=digest))
@@ -331,9 +299,7 @@ class ContentReplicator:
 
     async def _download_chunks(self, stub: Any, **file: Any) -> PayloadChunks:
         """Downloads a file in chunks. Raises `PayloadNotFound` if the source replica does not have it."""
-        call = stub.DownloadContent(
-            content_pb2.DownloadContentRequest(replica=self._replica_id, **file)
-        )
+        call = stub.DownloadContent(content_pb2.DownloadContentRequest(replica=self._replica_id, **file))
         timeout_s = SNAPSHOT_TIMEOUT_S if "store_snapshot" in file else MESSAGE_TIMEOUT_S
         try:
             async with aclosing(_read_with_timeout(call, timeout_s)) as messages:

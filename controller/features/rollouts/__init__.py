@@ -21,9 +21,7 @@ from souverix.v1 import job_pb2, rollout_pb2
 def install(host: Host) -> None:
     """Registers RolloutService and JobService, and runs the rollout engine on the leader."""
     replica = host.replica
-    host.serve(
-        rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
-    )
+    host.serve(rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica))
     host.serve(job_pb2, JobMethods(replica))
     host.provide(RolloutSource(partial(classify_nodes, replica)))
     host.run_on_leader(RolloutReconciler(replica, host.links, host.ledger_handover))

@@ -16,9 +16,7 @@ from controller.rpc.inheritance import is_inherited
 from federation.errors import NotFound
 
 
-async def resolve_run(
-    replica: Replica, name: str, role: Role, method: str, caller: Caller
-) -> DomainRun:
+async def resolve_run(replica: Replica, name: str, role: Role, method: str, caller: Caller) -> DomainRun:
     """Returns the run that a request for the rollout `name` applies to.
 
     This is a descendant's share of the named rollout in two cases: the caller has `role` only in that descendant's
@@ -52,11 +50,7 @@ async def takes_part(replica: Replica, run: DomainRun) -> bool:
         return False
     await replica.nodes.catch_up()
     latest = read_policy_history(replica.state, run.owner, run.id).latest
-    return (
-        latest is not None
-        and not latest.is_deletion
-        and is_inherited(replica, latest.spec, [run.domain])
-    )
+    return latest is not None and not latest.is_deletion and is_inherited(replica, latest.spec, [run.domain])
 
 
 def has_nodes(state_view: StateView, run: DomainRun) -> bool:

@@ -14,13 +14,7 @@ from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 
 
 def rebalance_slots(
-    run: RolloutRun,
-    parent: RolloutRun | None,
-    children: Sequence[RolloutRun],
-    *,
-    budget: int,
-    used: int,
-    demand: int,
+    run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun], *, budget: int, used: int, demand: int
 ) -> int:
     """Rebalances a domain's slots, and returns how many are available to its own nodes.
 
@@ -46,10 +40,7 @@ def rebalance_slots(
     # Sort the accounts, because protobuf maps are unordered and the order determines who is repaid first.
     ledger = Ledger(
         budget if parent is None else 0,
-        {
-            holder: _to_account(stored_account)
-            for holder, stored_account in sorted(run.upstream.items())
-        },
+        {holder: _to_account(stored_account) for holder, stored_account in sorted(run.upstream.items())},
         {holder: _to_account(stored_account) for holder, stored_account in run.downstream.items()},
     )
     allocation = allocate_slots(ledger, used, demand, child_demand)
@@ -105,17 +96,13 @@ def reclaim_from_sites(run: RolloutRun, sites: Container[str]) -> None:
 
 
 def free_written_off(
-    run: RolloutRun,
-    parent: RolloutRun | None,
-    children: Sequence[RolloutRun],
-    retired: Container[str],
+    run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun], retired: Container[str]
 ) -> None:
     """Reclaims the budget slots abandoned by `write_off`, once the child's subtree has released them. Slots granted to
     retired domains are reclaimed immediately.
     """
     is_child_settled = {
-        holder_domain(child.holder): child.settled_epoch == run.epoch
-        and not _replaced_grantors(child, run)
+        holder_domain(child.holder): child.settled_epoch == run.epoch and not _replaced_grantors(child, run)
         for child in children
     }
     for holder, account in list(run.downstream.items()):
@@ -137,9 +124,7 @@ def _unmet_demand(run: RolloutRun, child: RolloutRun) -> int:
     return max(0, child.needed - (slots_sent - slots_received))
 
 
-def _merge_totals(
-    run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]
-) -> None:
+def _merge_totals(run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]) -> None:
     """Merges the slot counters from the parent's and children's records into `run`. These records may be stale, so
     counters never decrease.
     """

@@ -16,14 +16,9 @@ from controller.features.rollouts.access import find_own_site, has_nodes, resolv
 from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_run_for_key, read_rollout
-from controller.features.rollouts.status import (
-    build_rollout_status,
-    parse_run_name,
-)
+from controller.features.rollouts.status import build_rollout_status, parse_run_name
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.revisions.history import (
-    HISTORY_COLLECTIONS,
-)
+from controller.fleet.revisions.history import HISTORY_COLLECTIONS
 from controller.fleet.revisions.sites import find_site, list_connected_subtree
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
@@ -82,15 +77,10 @@ class RolloutMethods(ServicePart):
         for run in runs:
             status = _get_status_with_freshness(state, run, freshness)
             if status is not None and _is_listed(state, run, status):
-                statuses_by_sort_key[
-                    _get_active_first_key(status) if request.active_first else status.name
-                ] = status
+                statuses_by_sort_key[_get_active_first_key(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
-            request,
-            sorted(statuses_by_sort_key),
-            statuses_by_sort_key.get,
-            total_size=len(statuses_by_sort_key),
+            request, sorted(statuses_by_sort_key), statuses_by_sort_key.get, total_size=len(statuses_by_sort_key)
         )
         return reply
 
@@ -101,9 +91,7 @@ class RolloutMethods(ServicePart):
         replica = self._replica
         _default_to_own_site(replica, request)
         scope = DomainScope(replica, request, include_deleted=bool(request.resume_token))
-        view = _RolloutWatchView(
-            self._state, scope, request.domain if request.include_shares else ""
-        )
+        view = _RolloutWatchView(self._state, scope, request.domain if request.include_shares else "")
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
@@ -111,14 +99,10 @@ class RolloutMethods(ServicePart):
 
 
 async def resolve_readable_run(
-    replica: Replica,
-    request: rollout_pb2.GetRolloutRequest | rollout_pb2.ExplainRolloutRequest,
-    caller: Caller,
+    replica: Replica, request: rollout_pb2.GetRolloutRequest | rollout_pb2.ExplainRolloutRequest, caller: Caller
 ) -> DomainRun:
     """Returns the run that a read request applies to. See `resolve_run` for the errors."""
-    return await resolve_run(
-        replica, request.name, Role.VIEWER, method_for_request(request), caller
-    )
+    return await resolve_run(replica, request.name, Role.VIEWER, method_for_request(request), caller)
 
 
 def _default_to_own_site(
@@ -134,9 +118,7 @@ def _default_to_own_site(
 async def require_rollout_status(replica: Replica, run: DomainRun) -> rollout_pb2.Rollout:
     """Returns the rollout status of a policy or job, overall or for one domain. Raises `NotFound`."""
     name = run.share_name
-    if (
-        status := _get_status_with_freshness(replica.state, run, get_current_freshness(replica))
-    ) is None:
+    if (status := _get_status_with_freshness(replica.state, run, get_current_freshness(replica))) is None:
         raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
     if status.complete and status.waves and not run.is_job:
         await replica.nodes.catch_up()
@@ -158,10 +140,7 @@ def _describe_pending_nodes(replica: Replica, run: DomainRun) -> str:
         return "this controller is still comparing the nodes with their policies"
     columns = replica.nodes.columns
     rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(run.domain))))
-    codes, statuses = (
-        columns.column("policy_statuses", rows),
-        columns.values["policy_statuses"].values,
-    )
+    codes, statuses = (columns.column("policy_statuses", rows), columns.values["policy_statuses"].values)
     pending_codes = [
         code
         for code in np.unique(codes).tolist()
@@ -173,8 +152,7 @@ def _describe_pending_nodes(replica: Replica, run: DomainRun) -> str:
         return ""
     node = columns.ids.get_id(int(rows[0]))
     return (
-        f"not applied yet on {format_count(len(rows), 'node')}, such as {node}; "
-        f"see `souverixctl describe node {node}`"
+        f"not applied yet on {format_count(len(rows), 'node')}, such as {node}; see `souverixctl describe node {node}`"
     )
 
 
@@ -203,9 +181,7 @@ def _get_status_with_freshness(
     """Returns a rollout's status, including since when its domain has been unreachable, or None if not found."""
     if run.domain not in state.authority.records:
         return None
-    status = build_rollout_status(
-        state, run, is_unreachable=bool(freshness.unexpectedly_unreachable([run.domain]))
-    )
+    status = build_rollout_status(state, run, is_unreachable=bool(freshness.unexpectedly_unreachable([run.domain])))
     lead = find_site(state.authority, run.owner, run.domain) or run.owner
     if status is not None and (since_ms := freshness.unreachable_domains([lead, run.domain])):
         status.unreachable_since_time.FromMilliseconds(min(since_ms.values()))
@@ -216,9 +192,7 @@ def _is_listed(state: FederationState, run: DomainRun, status: rollout_pb2.Rollo
     """Returns False for a share without nodes, and for a completed rollout of a deleted or unstaged policy."""
     if not (run.is_owner or has_nodes(state, run)):
         return False
-    return not status.complete or (
-        status.HasField("strategy") and exists(state, run.owner, run.subject)
-    )
+    return not status.complete or (status.HasField("strategy") and exists(state, run.owner, run.subject))
 
 
 def _owned_runs(state: FederationState, domains: Iterable[str]) -> list[DomainRun]:
@@ -274,9 +248,7 @@ class _RolloutWatchView:
             yield from (run.name for run in _owned_runs(state, owners))
         for run in filter(None, map(owner_run_for_key, keys)):
             # A record from another domain can refer to any name.
-            if self._scope.covers(run.owner) and run.owner in state.domains_of_subject.get(
-                run.subject, ()
-            ):
+            if self._scope.covers(run.owner) and run.owner in state.domains_of_subject.get(run.subject, ()):
                 yield run.name
             else:
                 yield from self._name_share(run)
@@ -301,9 +273,7 @@ class _RolloutWatchView:
             yield share.share_name
 
     def _is_on_share_path(self, domain: str) -> bool:
-        return bool(self._share_domain) and self._state.authority.is_within(
-            self._share_domain, domain
-        )
+        return bool(self._share_domain) and self._state.authority.is_within(self._share_domain, domain)
 
     def _is_known(self, share: DomainRun) -> bool:
         """Returns whether the share has nodes, or had some during this watch. Other names must stay hidden."""

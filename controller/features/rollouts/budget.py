@@ -62,11 +62,7 @@ class Ledger:
         The result can be negative after the budget has been reduced.
         """
         owned_slots = self.budget + sum(account.outstanding for account in self.upstream.values())
-        return (
-            owned_slots
-            - used_slots
-            - sum(account.outstanding for account in self.downstream.values())
-        )
+        return owned_slots - used_slots - sum(account.outstanding for account in self.downstream.values())
 
 
 class SlotAllocation(NamedTuple):
@@ -81,9 +77,7 @@ class SlotAllocation(NamedTuple):
     uncovered: int
 
 
-def allocate_slots(
-    ledger: Ledger, used_slots: int, demand: int, child_demand: Mapping[str, int]
-) -> SlotAllocation:
+def allocate_slots(ledger: Ledger, used_slots: int, demand: int, child_demand: Mapping[str, int]) -> SlotAllocation:
     """Divides the free slots between a domain's own nodes and its children, and gives any surplus back to the parent.
 
     Args:
@@ -109,10 +103,7 @@ def allocate_slots(
         unused_slots -= surplus
     unmet_demand = sum(needs.values()) - available_slots - sum(shares.values())
     return SlotAllocation(
-        Ledger(ledger.budget, upstream_accounts, downstream),
-        available_slots,
-        unmet_demand,
-        uncovered_slots,
+        Ledger(ledger.budget, upstream_accounts, downstream), available_slots, unmet_demand, uncovered_slots
     )
 
 

@@ -28,9 +28,7 @@ MAX_INTERVAL_MS: Final = 5_000
 _MAX_COUNT: Final = 2**32 - 1
 
 
-def find_write_time_ms(
-    state: FederationState, run: DomainRun, record: RolloutRun, now_ms: int
-) -> int | None:
+def find_write_time_ms(state: FederationState, run: DomainRun, record: RolloutRun, now_ms: int) -> int | None:
     """Returns until when a run's next `record` may wait, or None if it may not. Times are Unix milliseconds."""
     key = run.key_in(run.domain)
     if (last_write := state.winner(key)) is None:

@@ -16,21 +16,11 @@ from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
-from controller.fleet.rollouts.exceptions import (
-    DEFAULT_TTL_MS,
-    MAX_GROUPS,
-    MAX_TTL_MS,
-    exception_key,
-)
+from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_GROUPS, MAX_TTL_MS, exception_key
 from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
 from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.state_view import (
-    StateView,
-    find_node_placement,
-    get_authority_table,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, find_node_placement, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
@@ -65,9 +55,7 @@ _STOP_ACTIONS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT)
 class RolloutControl(ServicePart):
     """Implements ControlRollout on one replica."""
 
-    async def control_rollout(
-        self, request: ControlRolloutRequest, caller: Caller
-    ) -> ControlRolloutResponse:
+    async def control_rollout(self, request: ControlRolloutRequest, caller: Caller) -> ControlRolloutResponse:
         """Approves, pauses, resumes, aborts, retries or undoes a rollout, or grants it an exception.
 
         An action on a share applies only to the share's subtree. See `resolve_run`.
@@ -113,9 +101,7 @@ class RolloutControl(ServicePart):
                 reply.rollout.CopyFrom(rollout)
             reply.revision = revision
 
-        reply: ControlRolloutResponse = await write(
-            self._replica, request, caller, domain, request.name, decide, show
-        )
+        reply: ControlRolloutResponse = await write(self._replica, request, caller, domain, request.name, decide, show)
         return reply
 
     def _grant_exception(
@@ -126,9 +112,7 @@ class RolloutControl(ServicePart):
         rollout = read_rollout(state_view, run)
         if rollout is None or not get_authority_table(state_view).is_within(run.domain, run.owner):
             raise NotFound(
-                f"domain {run.domain} neither declares nor inherits {run.name}",
-                subject=request.name,
-                domain=run.domain,
+                f"domain {run.domain} neither declares nor inherits {run.name}", subject=request.name, domain=run.domain
             )
         key = exception_key(run.domain, run.name)
         ttl_ms = request.ttl.ToMilliseconds() if request.HasField("ttl") else DEFAULT_TTL_MS
@@ -148,9 +132,7 @@ class RolloutControl(ServicePart):
             exception.groups.extend(sorted(set(request.groups)))
             audit_override(context, caller, [run.domain], request.name, request.reason)
         elif (key.read(state_view) or RolloutException()).expire_time.ToMilliseconds() <= now_ms:
-            raise WrongState(
-                f"domain {run.domain} has no active exception for {run.name}", subject=request.name
-            )
+            raise WrongState(f"domain {run.domain} has no active exception for {run.name}", subject=request.name)
         context.write(*key, exception)
 
     def _require_groups(self, state_view: StateView, domain: str, names: Collection[str]) -> None:
@@ -160,8 +142,7 @@ class RolloutControl(ServicePart):
         index = self._replica.nodes.groups
         if not index.is_ready:
             raise WrongState(
-                "this controller is still indexing its nodes; try again shortly",
-                subject=f"domains/{domain}",
+                "this controller is still indexing its nodes; try again shortly", subject=f"domains/{domain}"
             )
         labels = {
             subdomain: rule.label
@@ -182,23 +163,18 @@ class RolloutControl(ServicePart):
                     else "no redundancy label is declared"
                 )
                 raise InvalidField(
-                    "groups",
-                    f"names {name!r}, but this controller knows no such redundancy group in {domain}; {hint}",
+                    "groups", f"names {name!r}, but this controller knows no such redundancy group in {domain}; {hint}"
                 )
 
 
-def _control_policy(
-    context: WriteContext, history: PolicyHistory, request: ControlRolloutRequest
-) -> str:
+def _control_policy(context: WriteContext, history: PolicyHistory, request: ControlRolloutRequest) -> str:
     """Authorizes and records a user action on a policy's rollout. Returns the ID of the affected revision."""
     state_view, principal = context.proposal, context.principal
     if request.action not in _STOP_ACTIONS:
         check_autonomy(context, permissions_to_roll_out(history), history.owner)
     if request.action == ROLLOUT_ACTION_APPROVE:
         _require_second_user(principal, history.authors, history.name)
-    return draft_policy_action(
-        state_view, context.write, history, request, principal, state_view.wall_ms
-    )
+    return draft_policy_action(state_view, context.write, history, request, principal, state_view.wall_ms)
 
 
 def _control_share(context: WriteContext, run: DomainRun, request: ControlRolloutRequest) -> str:
@@ -217,10 +193,7 @@ def _control_share(context: WriteContext, run: DomainRun, request: ControlRollou
         has_completed = record.state == ROLLOUT_STATE_COMPLETED and rollout.matches_record(record)
         # A job can complete during the pause of a subtree whose nodes had all started it.
         if has_completed and request.action != ROLLOUT_ACTION_RESUME:
-            raise WrongState(
-                f"{job.name} has completed; create a job in {run.domain} to repeat it",
-                subject=job.name,
-            )
+            raise WrongState(f"{job.name} has completed; create a job in {run.domain} to repeat it", subject=job.name)
     revision = draft_local_action(
         state_view, context.write, run, source, request, context.principal, state_view.wall_ms
     )
@@ -239,15 +212,11 @@ def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
         if not request.reason:
             raise InvalidField("reason", "is required for an exception")
         if request.revision:
-            raise InvalidField(
-                "revision", "must be unset, because an exception covers all revisions"
-            )
+            raise InvalidField("revision", "must be unset, because an exception covers all revisions")
         if not 0 <= request.ttl.ToMilliseconds() <= MAX_TTL_MS:
             raise InvalidField("ttl", f"must be between zero and {MAX_TTL_MS // DAY_MS} days")
         if len(request.groups) > MAX_GROUPS or not all(request.groups):
-            raise InvalidField(
-                "groups", f"must have at most {MAX_GROUPS} names, none of them empty"
-            )
+            raise InvalidField("groups", f"must have at most {MAX_GROUPS} names, none of them empty")
         for group in request.groups:
             check_text(group, "groups")
     elif request.HasField("ttl"):
@@ -269,13 +238,9 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
         check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
             _require_second_user(principal, [job.author], job.name)
-            draft = marks.draft_approval(
-                state_view, job.rollout, principal, job.spec.strategy, state_view.wall_ms
-            )
+            draft = marks.draft_approval(state_view, job.rollout, principal, job.spec.strategy, state_view.wall_ms)
         else:
-            draft = marks.draft_resume(
-                state_view, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY
-            )
+            draft = marks.draft_resume(state_view, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY)
     if draft is not None:
         context.write(*draft[0], draft[1])
 
@@ -288,9 +253,7 @@ def _require_controllable(job: Job, request: ControlRolloutRequest, now_ms: int)
 
 def _require_running(job: Job, now_ms: int, *, may_be_aborted: bool = False) -> None:
     if job.marks.has_abort and not may_be_aborted:
-        raise WrongState(
-            f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name
-        )
+        raise WrongState(f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name)
     if job.has_expired(now_ms):
         raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
 

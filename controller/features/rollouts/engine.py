@@ -18,20 +18,10 @@ import numpy as np
 from controller.features.rollouts.accounts import has_slots
 from controller.features.rollouts.coalescing import find_write_time_ms
 from controller.features.rollouts.counts import Counts, sum_by_wave
-from controller.features.rollouts.nodes import (
-    LocalNodeSummary,
-    RolloutNodes,
-    RolloutSelection,
-    StepStart,
-)
+from controller.features.rollouts.nodes import LocalNodeSummary, RolloutNodes, RolloutSelection, StepStart
 from controller.features.rollouts.progress import set_state
 from controller.features.rollouts.roles import RolloutRoles
-from controller.features.rollouts.rollout import (
-    Rollout,
-    owner_run_for_key,
-    read_rollout,
-    read_run_record,
-)
+from controller.features.rollouts.rollout import Rollout, owner_run_for_key, read_rollout, read_run_record
 from controller.features.rollouts.run import (
     AutomaticStop,
     NextRun,
@@ -165,11 +155,7 @@ class Engine:
                 domains[domain] = None
                 if self._changed_nodes is not None:
                     self._changed_nodes.add(subject)
-        return list(
-            dict.fromkeys(
-                [*runs, *(run for domain in domains for run in self._active_runs[domain])]
-            )
-        )
+        return list(dict.fromkeys([*runs, *(run for domain in domains for run in self._active_runs[domain])]))
 
     def on_rows_changed(self, rows: Rows, change: NodeChange) -> list[DomainRun]:
         """Returns the runs that are affected by updated rows of the read model."""
@@ -181,21 +167,13 @@ class Engine:
         for domain_code, policy_statuses_code in sorted(set(zip(*codes, strict=True))):
             domain = columns.values["domain"].values[domain_code]
             runs += [
-                run
-                for run, active_run in self._active_runs.get(domain, {}).items()
-                if change & active_run.wakes_on
+                run for run, active_run in self._active_runs.get(domain, {}).items() if change & active_run.wakes_on
             ]
-            if (
-                policy_statuses_code
-                and change is not NodeChange.MEASUREMENTS
-                and self.roles.manages_rollouts(domain)
-            ):
+            if policy_statuses_code and change is not NodeChange.MEASUREMENTS and self.roles.manages_rollouts(domain):
                 statuses = columns.values["policy_statuses"].values[policy_statuses_code]
                 runs += [DomainRun(domain, *policy) for policy in find_policies_behind(statuses)]
                 runs += [
-                    run
-                    for run in self._active_runs.get(domain, ())
-                    if run.name in _find_unapplied_policies(statuses)
+                    run for run in self._active_runs.get(domain, ()) if run.name in _find_unapplied_policies(statuses)
                 ]
         return runs
 
@@ -209,9 +187,7 @@ class Engine:
             return False
         if self._changed_nodes is None:
             self._changed_nodes = set(read_model.list_dirty() or ())
-        read_model.update_now(
-            [self._changed_nodes.pop() for _ in range(min(limit, len(self._changed_nodes)))]
-        )
+        read_model.update_now([self._changed_nodes.pop() for _ in range(min(limit, len(self._changed_nodes)))])
         return not self._changed_nodes
 
     def has_work(self, run: DomainRun) -> bool:
@@ -249,31 +225,19 @@ class Engine:
         previous_record = read_run_record(state, run, run.domain)
         is_acting_master = self.roles.is_acting_master(run.domain)
         slot_holder = (
-            previous_record.holder
-            if is_acting_master
-            else slot_holder_id(previous_record, state, run.domain, origin)
+            previous_record.holder if is_acting_master else slot_holder_id(previous_record, state, run.domain, origin)
         )
         if rollout.job and rollout.job.has_expired(now_ms):
             return (
-                _expire_job(rollout, previous_record, slot_holder)
-                if rollout.is_lead and not is_acting_master
-                else None
+                _expire_job(rollout, previous_record, slot_holder) if rollout.is_lead and not is_acting_master else None
             )
         nodes = active_run.nodes if active_run else None
-        if (
-            nodes is None
-            or nodes.rollout != rollout
-            or nodes.rollout.history is not rollout.history
-        ):
+        if nodes is None or nodes.rollout != rollout or nodes.rollout.history is not rollout.history:
             nodes = RolloutNodes(state, rollout)
-        selection = nodes.select(
-            Snapshot(self._read_model.columns, now_ms, {}), groups=self._read_model.groups
-        )
+        selection = nodes.select(Snapshot(self._read_model.columns, now_ms, {}), groups=self._read_model.groups)
         if selection.group_limits is not None and selection.awaits_group().any():
             self._group_waiters[run] = None
-        tree_view = read_tree_view(
-            state, rollout, unreachable_children, has_partial_import=has_partial_import
-        )
+        tree_view = read_tree_view(state, rollout, unreachable_children, has_partial_import=has_partial_import)
         local_nodes = self._add_unreported_children(
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
@@ -282,16 +246,13 @@ class Engine:
                 waits=list(describe_waits(state, rollout, selection, self._read_model.groups))
             )
         if local_nodes.failed and not (rollout.job or rollout.is_aborted):
-            local_nodes = local_nodes._replace(
-                sample_failure=_describe_failure(state, run, local_nodes.failed[0])
-            )
+            local_nodes = local_nodes._replace(sample_failure=_describe_failure(state, run, local_nodes.failed[0]))
         if not (can_deliver := self.roles.can_deliver(run.domain)):
             local_nodes = local_nodes._replace(demand=0)
 
         # Propagate a child's pause or abort in the same commit as the failure counts that caused it.
         propagates_child_stop = (
-            rollout.id is not None
-            and marks.draft_adoption(state, rollout.id, run.domain) is not None
+            rollout.id is not None and marks.draft_adoption(state, rollout.id, run.domain) is not None
         )
         site_stop = self._find_new_site_failure(rollout, tree_view, now_ms)
         update = next_run(
@@ -303,27 +264,17 @@ class Engine:
         )
         update = update._replace(stop=update.stop or site_stop)
         if not update.is_finished:
-            self._active_runs.setdefault(run.domain, {})[run] = _ActiveRun(
-                nodes, _wake_triggers(rollout, selection)
-            )
+            self._active_runs.setdefault(run.domain, {})[run] = _ActiveRun(nodes, _wake_triggers(rollout, selection))
         steps_to_start = (
-            selection.steps_to_start(update.slots, is_covered=update.is_within_budget)
-            if can_deliver
-            else []
+            selection.steps_to_start(update.slots, is_covered=update.is_within_budget) if can_deliver else []
         )
         if is_acting_master:
-            update, steps_to_start = self._decide_as_stand_in(
-                rollout, previous_record, update.stop, selection
-            )
+            update, steps_to_start = self._decide_as_stand_in(rollout, previous_record, update.stop, selection)
         if propagates_child_stop or update.stop:
             return RolloutDecision(rollout, update, unconfirmed=is_acting_master)
         write_time_ms = find_write_time_ms(state, run, update.record, now_ms)
         is_record_due = update.record != previous_record and write_time_ms is None
-        deadlines_ms = (
-            write_time_ms,
-            nodes.deadline_ms(selection),
-            rollout.job.expire_ms if rollout.job else None,
-        )
+        deadlines_ms = (write_time_ms, nodes.deadline_ms(selection), rollout.job.expire_ms if rollout.job else None)
         return RolloutDecision(
             rollout,
             update if is_record_due or self._needs_mark(rollout, update) else None,
@@ -339,9 +290,7 @@ class Engine:
         rollout, update, starts, _, unconfirmed = decision
         run, roles = rollout.run, self.roles
         # The write may have been delayed, for example by low disk space, and the role or policy may have changed since.
-        has_role = (
-            roles.manages_rollouts(run.domain) and roles.is_acting_master(run.domain) == unconfirmed
-        )
+        has_role = roles.manages_rollouts(run.domain) and roles.is_acting_master(run.domain) == unconfirmed
         if not has_role or read_rollout(proposal, run) != rollout:
             return None
         if update is not None:
@@ -357,9 +306,7 @@ class Engine:
         )
         return decision._replace(update=None, starts=remaining_starts) if remaining_starts else None
 
-    def _find_new_site_failure(
-        self, rollout: Rollout, tree_view: RolloutTreeView, now_ms: int
-    ) -> AutomaticStop | None:
+    def _find_new_site_failure(self, rollout: Rollout, tree_view: RolloutTreeView, now_ms: int) -> AutomaticStop | None:
         """Returns the owner's stop for a site's failure on a revision that is not yet known to work elsewhere."""
         if rollout.is_stable or rollout.is_aborted:
             return None
@@ -367,9 +314,7 @@ class Engine:
             AutomaticStop(f"site/{stop.id}", f"in {stop.domain}: {stop.reason}", stop.abort)
             for stop in iter_site_failures(self._state, rollout, tree_view.site_records)
         )
-        return next(
-            (stop for stop in stops if self._draft_stop(self._state, rollout, stop, now_ms)), None
-        )
+        return next((stop for stop in stops if self._draft_stop(self._state, rollout, stop, now_ms)), None)
 
     def _needs_mark(self, rollout: Rollout, update: NextRun) -> bool:
         """Returns whether the rollout must be promoted, or cleared for sites."""
@@ -380,11 +325,7 @@ class Engine:
         )
 
     def _decide_as_stand_in(
-        self,
-        rollout: Rollout,
-        previous_record: RolloutRun,
-        stop: AutomaticStop | None,
-        selection: RolloutSelection,
+        self, rollout: Rollout, previous_record: RolloutRun, stop: AutomaticStop | None, selection: RolloutSelection
     ) -> tuple[NextRun, list[StepStart]]:
         """Returns the actions allowed while the master-of-record is unreachable: pausing or aborting the rollout, and
         starting node updates that need no new budget slot.
@@ -407,13 +348,9 @@ class Engine:
             record = read_run_record(state_view, run, run.domain)
             draft = partial(marks.draft_local_stop, run_record=record)
         principal = f"controller:{self._controller}"
-        return draft(
-            state_view, rollout.id, run.domain, **stop._asdict(), principal=principal, now_ms=now_ms
-        )
+        return draft(state_view, rollout.id, run.domain, **stop._asdict(), principal=principal, now_ms=now_ms)
 
-    def _write_update(
-        self, proposal: Proposal, rollout: Rollout, update: NextRun, *, unconfirmed: bool
-    ) -> None:
+    def _write_update(self, proposal: Proposal, rollout: Rollout, update: NextRun, *, unconfirmed: bool) -> None:
         """Writes the updated run record, along with any pause, abort, clearance or promotion to stable."""
         run, record, now_ms = rollout.run, update.record, proposal.wall_ms
         principal = f"controller:{self._controller}"
@@ -436,11 +373,7 @@ class Engine:
                     write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
                 elif update.should_promote or update.is_for_sites_only:
                     write_marks(draft_clearance(proposal, rollout.id, run.domain, now_ms))
-            if (
-                (stop or child_stop_draft)
-                and rollout.is_lead
-                and (stopped_rollout := read_rollout(proposal, run))
-            ):
+            if (stop or child_stop_draft) and rollout.is_lead and (stopped_rollout := read_rollout(proposal, run)):
                 previous_state = record.state
                 set_state(record, stopped_rollout)
                 if record.state != previous_state:
@@ -456,9 +389,7 @@ class Engine:
     def _get_rollout_with_work(self, run: DomainRun) -> Rollout | None:
         """Returns a run's rollout, or None if this controller has no work to do for the run."""
         state = self._state
-        is_driven_here = self.roles.manages_rollouts(run.domain) and state.authority.is_within(
-            run.domain, run.owner
-        )
+        is_driven_here = self.roles.manages_rollouts(run.domain) and state.authority.is_within(run.domain, run.owner)
         if not is_driven_here or (rollout := read_rollout(state, run)) is None:
             return None
         if rollout.job:
@@ -471,32 +402,20 @@ class Engine:
         # Slots from an earlier staged revision may still have to be returned.
         tree = state.authority
         neighbors = {run.domain, tree.records[run.domain].parent, *tree.list_children(run.domain)}
-        neighbors.intersection_update(
-            state.domains_of_subject.get(run.key_in(run.domain).subject, ())
-        )
-        return (
-            rollout
-            if any(has_slots(read_run_record(state, run, domain)) for domain in neighbors)
-            else None
-        )
+        neighbors.intersection_update(state.domains_of_subject.get(run.key_in(run.domain).subject, ()))
+        return rollout if any(has_slots(read_run_record(state, run, domain)) for domain in neighbors) else None
 
     def _runs_depending_on(self, key: Key) -> Iterable[DomainRun]:
         """Returns the runs that depend on a non-node key."""
         tree = self._state.authority
-        if key.aspect == aspects.ROLLOUT_RUN and (
-            run := parse_run_subject(key.domain, key.subject)
-        ):
+        if key.aspect == aspects.ROLLOUT_RUN and (run := parse_run_subject(key.domain, key.subject)):
             parent = (tree.get_path(run.domain) or ())[-2:-1]
             affected_domains: Sequence[str] = (*parent, run.domain, *tree.list_children(run.domain))
             if run.is_owner:
                 affected_domains = tree.list_subtree(run.owner)
             elif has_manual_link(tree, run.domain):
                 affected_domains = (run.owner, *list_connected_subtree(tree, run.domain))
-            return [
-                run._replace(domain=domain)
-                for domain in affected_domains
-                if self.roles.manages_rollouts(domain)
-            ]
+            return [run._replace(domain=domain) for domain in affected_domains if self.roles.manages_rollouts(domain)]
         if owner_run := owner_run_for_key(key):
             self._changed_nodes = None
             return [
@@ -509,11 +428,7 @@ class Engine:
         return ()
 
     def _add_unreported_children(
-        self,
-        local_nodes: LocalNodeSummary,
-        rollout: Rollout,
-        tree_view: RolloutTreeView,
-        snapshot: Snapshot,
+        self, local_nodes: LocalNodeSummary, rollout: Rollout, tree_view: RolloutTreeView, snapshot: Snapshot
     ) -> LocalNodeSummary:
         """Adds the nodes of child domains that have not reported yet to the summary. These nodes are counted as
         deferred.
@@ -533,15 +448,11 @@ class Engine:
 
 def affects_assignments(key: Key) -> bool:
     """Returns whether a key belongs to a policy, job, release or domain setting that affects node assignments."""
-    return (
-        key.aspect in _DOMAIN_ASPECTS or _is_release_key(key) or owner_run_for_key(key) is not None
-    )
+    return key.aspect in _DOMAIN_ASPECTS or _is_release_key(key) or owner_run_for_key(key) is not None
 
 
 def _is_release_key(key: Key) -> bool:
-    return (
-        key.subject.startswith(("artifacts/", "releases/")) or key.aspect == aspects.SUPPLY_POLICY
-    )
+    return key.subject.startswith(("artifacts/", "releases/")) or key.aspect == aspects.SUPPLY_POLICY
 
 
 def _describe_failure(state: FederationState, run: DomainRun, node: str) -> str:
@@ -567,11 +478,7 @@ def _expire_job(rollout: Rollout, previous_record: RolloutRun, holder: str) -> R
     record = RolloutRun()
     record.CopyFrom(previous_record)
     record.MergeFrom(
-        RolloutRun(
-            holder=previous_record.holder or holder,
-            revision=rollout.revision,
-            target=rollout.target,
-        )
+        RolloutRun(holder=previous_record.holder or holder, revision=rollout.revision, target=rollout.target)
     )
     record.state, record.reason = derive_state(RolloutConditions(rollout, is_expired=True))
     record.is_stalled = False
@@ -598,9 +505,7 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
 def find_policies_behind(serialized_statuses: bytes) -> list[tuple[str, str]]:
     """Returns the domain and subject of each policy whose target revision is not yet assigned to a node."""
     policies = sorted(NodePolicyStatuses.FromString(serialized_statuses).policies.items())
-    names = (
-        name.split("/", 2) for name, policy_status in policies if not policy_status.holds_target
-    )
+    names = (name.split("/", 2) for name, policy_status in policies if not policy_status.holds_target)
     return [(owner, subject) for _, owner, subject in names]
 
 

@@ -35,8 +35,7 @@ async def classify_nodes(replica: Replica, name: str, domain: str) -> dict[str, 
     is_deferred |= selection.in_state(*ACTIVE) & snapshot.column("unknown", selection.rows)
     states = np.where(is_deferred, NODE_STATES.index("deferred"), selection.states)
     return {
-        NODE_STATES[state]: selection.rows[states == state]
-        for state in np.flatnonzero(np.bincount(states)).tolist()
+        NODE_STATES[state]: selection.rows[states == state] for state in np.flatnonzero(np.bincount(states)).tolist()
     }
 
 

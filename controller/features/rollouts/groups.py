@@ -35,20 +35,13 @@ class GroupLimits:
     """The redundancy groups that restrict a run, at the time of `snapshot`. `rule` is the rule of the run's domain."""
 
     def __init__(
-        self,
-        state_view: StateView,
-        index: GroupIndex,
-        snapshot: Snapshot,
-        run: DomainRun,
-        rule: GroupRule,
+        self, state_view: StateView, index: GroupIndex, snapshot: Snapshot, run: DomainRun, rule: GroupRule
     ) -> None:
         self._index, self._snapshot, self._label = index, snapshot, rule.label
         controller = delivering_controller(get_authority_table(state_view), run.domain)
         domains = index.find_domains(rule).get(controller, set())
         rows, codes = index.find_members(snapshot, rule.label, domains)
-        is_unavailable, is_change, may_be_serving, has_failed = index.find_unavailable(
-            snapshot, rows
-        )
+        is_unavailable, is_change, may_be_serving, has_failed = index.find_unavailable(snapshot, rows)
         self._unavailable_rows = rows[is_unavailable]
         names = index.get_group_names(rule.label)
         limits = np.full(len(names), rule.max_unavailable)
@@ -62,9 +55,7 @@ class GroupLimits:
         #: By group code, how many more members may become unavailable.
         self._room = limits - np.bincount(codes[is_unavailable], minlength=len(names))
         # This is `GroupStatus.allows_change` for all members at once.
-        blocker_counts = np.where(
-            has_failed, count_others(has_failed & is_change), count_others(is_unavailable)
-        )
+        blocker_counts = np.where(has_failed, count_others(has_failed & is_change), count_others(is_unavailable))
         is_down = is_unavailable & ~may_be_serving
         self._blocked_rows = rows[(blocker_counts >= limits[codes]) & ~is_down]
 
@@ -78,9 +69,7 @@ class GroupLimits:
 
     def is_surplus(self, rows: Rows) -> Mask:
         """Returns a mask of the nodes for which no room is left if `rows`, none of them blocked, start in order."""
-        codes = np.where(
-            self.is_unavailable(rows), 0, self._index.get_group_codes(self._label, rows)
-        )
+        codes = np.where(self.is_unavailable(rows), 0, self._index.get_group_codes(self._label, rows))
         order = np.argsort(codes, kind="stable")
         ranks = np.empty(len(rows), np.int64)
         ranks[order] = np.arange(len(rows)) - np.searchsorted(codes[order], codes[order])
@@ -93,9 +82,7 @@ class GroupLimits:
         Otherwise, a member in the first wave would wait for its failed partner, and the partner for the first wave.
         """
         snapshot, codes = self._snapshot, self._index.get_group_codes(self._label, rows)
-        has_failed = (codes > 0) & (
-            snapshot.column("health", rows) == node_pb2.RUNTIME_HEALTH_FAILED
-        )
+        has_failed = (codes > 0) & (snapshot.column("health", rows) == node_pb2.RUNTIME_HEALTH_FAILED)
         if not has_failed.any():
             return waves
         # A node is also down for a moment during every ordinary restart.
@@ -127,13 +114,9 @@ def group_warnings(
         return
     _, owner, subject = name.split("/", 2)
     columns, groups = snapshot.columns, set[Group]()
-    for row in _find_partners_of_down_members(state_view, index, snapshot, rows)[
-        :MAX_PLANNED_NODES
-    ]:
+    for row in _find_partners_of_down_members(state_view, index, snapshot, rows)[:MAX_PLANNED_NODES]:
         node = columns.ids.get_id(row)
-        run = DomainRun(
-            columns.values["domain"].values[columns.column("domain")[row]], owner, subject
-        )
+        run = DomainRun(columns.values["domain"].values[columns.column("domain")[row]], owner, subject)
         status = find_group_blocking_run(state_view, index, run, node, snapshot.now_ms)
         if status is None or status.group in groups:
             continue

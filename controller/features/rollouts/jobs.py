@@ -9,12 +9,7 @@ import numpy as np
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.groups import group_warnings
-from controller.features.rollouts.plan import (
-    coverage_warnings,
-    filter_warnings,
-    plan_rollout,
-    site_warnings,
-)
+from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout, site_warnings
 from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
@@ -49,18 +44,13 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             raise InvalidField("spec.strategy.component_order", "applies only to policies")
         check_strategy(spec.strategy, "spec.strategy")
         if spec.HasField("ttl") and not 0 < spec.ttl.ToMilliseconds() <= MAX_TTL_MS:
-            raise InvalidField(
-                "spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days"
-            )
+            raise InvalidField("spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days")
 
     async def create(self, request: job_pb2.CreateJobRequest, caller: Caller) -> Any:
         """Creates a job. If the subtree has an air gap, the default TTL allows for the time to cross it."""
         tree = self._state.authority
         delay_ms = max(
-            (
-                estimate_air_gap_delay_ms(tree, self._own_domain, domain)
-                for domain in tree.list_subtree(request.domain)
-            ),
+            (estimate_air_gap_delay_ms(tree, self._own_domain, domain) for domain in tree.list_subtree(request.domain)),
             default=0,
         )
         # The TTL is stored, because all controllers must agree on the deadline even if the sync frequency changes.
@@ -68,18 +58,14 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             request.spec.ttl.FromMilliseconds(min(DEFAULT_TTL_MS + delay_ms, MAX_TTL_MS))
         return await super().create(request, caller)
 
-    def fill_computed_fields(
-        self, resource: job_pb2.Job, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: job_pb2.Job, state_view: StateView, subject: str) -> None:
         """Adds the job's deadline and progress."""
         if job := read_job(state_view, resource.name):
             set_time(resource.expire_time, job.expire_ms)
         if status := build_rollout_message(state_view, resource.name):
             resource.rollout.CopyFrom(status)
 
-    async def preview_job(
-        self, request: job_pb2.PreviewJobRequest, caller: Caller
-    ) -> job_pb2.PreviewJobResponse:
+    async def preview_job(self, request: job_pb2.PreviewJobRequest, caller: Caller) -> job_pb2.PreviewJobResponse:
         """Plans a job without creating it. Raises `InvalidWrite`, `NotFound`."""
         state, replica, spec = self._state, self._replica, request.spec
         domain, _ = self.kind.parse_name(request.name)

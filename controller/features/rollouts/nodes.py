@@ -17,30 +17,12 @@ from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES
 from controller.features.rollouts.groups import GroupLimits
 from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_run_record
 from controller.features.rollouts.verdict import count_open_waves
-from controller.features.rollouts.waves import (
-    MAX_WAVES,
-    Mask,
-    Rows,
-    Waves,
-    is_permitted,
-    is_reachable,
-)
+from controller.features.rollouts.waves import MAX_WAVES, Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment import states as step_states
-from controller.fleet.assignment.record import (
-    Assignment,
-    Step,
-    find_step,
-    find_step_in_progress,
-    is_job_step_retried,
-)
+from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress, is_job_step_retried
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
-from controller.fleet.assignment.states import (
-    BROKEN_PHASES,
-    NO_VERDICT,
-    UNAVAILABLE,
-    StepPhase,
-)
+from controller.fleet.assignment.states import BROKEN_PHASES, NO_VERDICT, UNAVAILABLE, StepPhase
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
     check_levels,
@@ -151,9 +133,7 @@ class RolloutSelection(NamedTuple):
 
     def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
-        return np.array([getattr(node_class, name) for node_class in self.classes], np.bool_)[
-            self.class_indexes
-        ]
+        return np.array([getattr(node_class, name) for node_class in self.classes], np.bool_)[self.class_indexes]
 
     def in_state(self, *states: str) -> Mask:
         """Returns a mask of the nodes that are in any of the given states."""
@@ -166,24 +146,16 @@ class RolloutSelection(NamedTuple):
     def counts(self, wave_count: int) -> list[Counts]:
         """Returns the counts by wave."""
         state_count = len(NODE_STATES)
-        cells = np.bincount(
-            self.waves * state_count + self.states, minlength=wave_count * state_count
-        )
-        return [
-            Counts(**dict(zip(NODE_STATES, row, strict=True)))
-            for row in cells.reshape(-1, state_count).tolist()
-        ]
+        cells = np.bincount(self.waves * state_count + self.states, minlength=wave_count * state_count)
+        return [Counts(**dict(zip(NODE_STATES, row, strict=True))) for row in cells.reshape(-1, state_count).tolist()]
 
     def summary(self, wave_count: int) -> LocalNodeSummary:
         """Summarizes these nodes for the domain's run record."""
         if not len(self.rows):
             return LocalNodeSummary([Counts() for _ in range(wave_count)])
-        is_candidate = (self.in_state("ready") & self.flag_mask("changes")) | self.in_state(
-            *IN_PROGRESS
-        )
+        is_candidate = (self.in_state("ready") & self.flag_mask("changes")) | self.in_state(*IN_PROGRESS)
         candidates = (
-            CanaryCandidate(node=start.node, wave=start.wave)
-            for start in self._get_earliest_starts(is_candidate, 1)
+            CanaryCandidate(node=start.node, wave=start.wave) for start in self._get_earliest_starts(is_candidate, 1)
         )
         return LocalNodeSummary(
             self.counts(wave_count),
@@ -226,11 +198,7 @@ class RolloutSelection(NamedTuple):
             return []
         is_startable, needs_slot = self.startable(), self._needs_slot()
         if not is_covered:
-            is_startable &= (
-                ~self.flag_mask("has_slot")
-                | self.flag_mask("is_broken")
-                | self.flag_mask("is_rollback")
-            )
+            is_startable &= ~self.flag_mask("has_slot") | self.flag_mask("is_broken") | self.flag_mask("is_rollback")
         return [
             *self._get_earliest_starts(is_startable & ~needs_slot, MAX_STARTS),
             *self._get_earliest_starts(is_startable & needs_slot, min(slots, MAX_STARTS)),
@@ -280,9 +248,7 @@ class RolloutNodes:
         self.wave_count = len(strategy.waves) + 1
         self._waves = Waves(run.name, strategy)
         self._condition = build_rollout_filter(strategy.condition, run.owner)
-        self._job_filter = build_rollout_filter(
-            rollout.job.spec.node_filter if rollout.job else "", run.owner
-        )
+        self._job_filter = build_rollout_filter(rollout.job.spec.node_filter if rollout.job else "", run.owner)
         self._classes: dict[tuple[int, bool], NodeClass] = {}
         #: The interners of the codes in the keys of `_classes`.
         self._interners: tuple[object, ...] = ()
@@ -316,30 +282,22 @@ class RolloutNodes:
         is_ready &= ~(is_rollback & selection.flag_mask("has_slot"))
         for rolls_back in (False, True):
             if len(group := np.flatnonzero(is_ready & (is_rollback == rolls_back))):
-                can_step = self._can_step(
-                    selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
-                )
+                can_step = self._can_step(selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows)
                 selection.states[group[~can_step]] = NODE_STATES.index("deferred")
         if group_limits is not None:
             is_held = selection.in_state("ready") & selection.awaits_group()
             selection.states[is_held] = NODE_STATES.index("deferred")
         if not steps_aside:
-            selection = selection._replace(
-                waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows)
-            )
+            selection = selection._replace(waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows))
         if self.wave_count == 1 or self.rollout.skips_waves:
             return selection
-        waiting_counts = np.bincount(
-            selection.waves[selection.waiting_indexes], minlength=self.wave_count
-        )
+        waiting_counts = np.bincount(selection.waves[selection.waiting_indexes], minlength=self.wave_count)
         open_wave_count = count_open_waves(
             self.rollout.strategy, selection.counts(self.wave_count), waiting_counts.tolist()
         )
         return selection._replace(open_wave_count=open_wave_count)
 
-    def classify(
-        self, snapshot: Snapshot, rows: Rows, group_limits: GroupLimits | None = None
-    ) -> RolloutSelection:
+    def classify(self, snapshot: Snapshot, rows: Rows, group_limits: GroupLimits | None = None) -> RolloutSelection:
         """Classifies the nodes in `rows`, without checking whether they are available for an update."""
         if not len(rows):
             return RolloutSelection(snapshot, rows, rows, rows, rows, [])
@@ -348,11 +306,7 @@ class RolloutNodes:
         lead_record = read_run_record(self._state_view, rollout.run, rollout.lead_domain)
         if not rollout.matches_record(lead_record):
             lead_record.Clear()
-        canaries = [
-            row
-            for node in lead_record.canaries
-            if (row := snapshot.columns.ids.find_row(node)) is not None
-        ]
+        canaries = [row for node in lead_record.canaries if (row := snapshot.columns.ids.find_row(node)) is not None]
         is_canary = is_one_of(rows, canaries)
         waves = np.where(is_canary, 0, self._waves.assign(snapshot, rows))
         if group_limits is not None and self.wave_count > 1:
@@ -365,16 +319,10 @@ class RolloutNodes:
 
         start_waves = np.array([node_class.wave for node_class in classes], np.int64)[indexes]
         if (is_wave_by_id := (start_waves == _BY_ID) & ~is_canary).any():
-            waves[is_wave_by_id] = self._waves.assign(snapshot, rows, uses_filters=False)[
-                is_wave_by_id
-            ]
+            waves[is_wave_by_id] = self._waves.assign(snapshot, rows, uses_filters=False)[is_wave_by_id]
         waves = np.where(start_waves < 0, waves, np.minimum(start_waves, self.wave_count - 1))
         states = np.array(
-            [
-                NODE_STATES.index(node_class.state) if node_class.state else -1
-                for node_class in classes
-            ],
-            np.int64,
+            [NODE_STATES.index(node_class.state) if node_class.state else -1 for node_class in classes], np.int64
         )[indexes]
         is_included = states >= 0
         return RolloutSelection(
@@ -395,9 +343,7 @@ class RolloutNodes:
         run = self.rollout.run
         deadlines_ms = [
             check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms).until_ms,
-            get_restrictions(
-                self._state_view, run.domain, run.name, snapshot.now_ms
-            ).exception_end_ms,
+            get_restrictions(self._state_view, run.domain, run.name, snapshot.now_ms).exception_end_ms,
         ]
         if self.rollout.strategy.condition and is_reachable(snapshot, rows).any():
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
@@ -419,9 +365,7 @@ class RolloutNodes:
             indexes = indexes[is_reachable(selection.snapshot, selection.rows[indexes])]
         if not len(indexes):
             return indexes
-        restrictions = get_step_restrictions(
-            self._state_view, self.rollout, selection.snapshot.now_ms
-        )
+        restrictions = get_step_restrictions(self._state_view, self.rollout, selection.snapshot.now_ms)
         is_allowed_now = is_permitted(
             selection.snapshot,
             selection.rows[indexes],
@@ -443,24 +387,16 @@ class RolloutNodes:
             for code in np.unique(snapshot.column("constraints", rows)).tolist()
         ]
 
-    def _can_step(
-        self, selection: RolloutSelection, group: Rows, *, is_rollback: bool, obeys_windows: bool
-    ) -> Mask:
+    def _can_step(self, selection: RolloutSelection, group: Rows, *, is_rollback: bool, obeys_windows: bool) -> Mask:
         """Returns a mask of the nodes in `group` whose connectivity and change constraints allow their next
         rollout step.
         """
         snapshot, rows = selection.snapshot, selection.rows[group]
-        restrictions = get_step_restrictions(
-            self._state_view, self.rollout, snapshot.now_ms, is_rollback=is_rollback
-        )
+        restrictions = get_step_restrictions(self._state_view, self.rollout, snapshot.now_ms, is_rollback=is_rollback)
         levels = restrictions.levels
         can_update = is_reachable(snapshot, rows)
         can_update &= is_permitted(
-            snapshot,
-            rows,
-            levels,
-            has_exception=restrictions.has_exception,
-            obeys_windows=obeys_windows,
+            snapshot, rows, levels, has_exception=restrictions.has_exception, obeys_windows=obeys_windows
         )
         if not is_rollback:
             can_update &= self._condition(snapshot, rows) | selection.flag_mask("is_broken")[group]
@@ -475,9 +411,7 @@ class RolloutNodes:
         if (interners := (values["policy_statuses"], values["steps"])) != self._interners:
             self._interners, self._classes = interners, {}
         if job := rollout.job:
-            inputs = self._job_filter(snapshot, rows) & (
-                snapshot.column("create_ms", rows) <= job.create_ms
-            )
+            inputs = self._job_filter(snapshot, rows) & (snapshot.column("create_ms", rows) <= job.create_ms)
         else:
             inputs = snapshot.column("policy_statuses", rows)
         steps = snapshot.column("steps", rows)
@@ -488,20 +422,11 @@ class RolloutNodes:
             assignment = Assignment.FromString(values["steps"].values[steps[node_index]])
             if rollout.history is None:
                 return _classify_for_job(
-                    rollout,
-                    assignment,
-                    is_selected=bool(inputs[node_index]),
-                    is_open=bool(is_open[node_index]),
+                    rollout, assignment, is_selected=bool(inputs[node_index]), is_open=bool(is_open[node_index])
                 )
-            policy_status = parse_policy_status(
-                values["policy_statuses"].values[inputs[node_index]], rollout.run.name
-            )
+            policy_status = parse_policy_status(values["policy_statuses"].values[inputs[node_index]], rollout.run.name)
             # The policy status is based on the last report, which an update in progress is about to invalidate.
-            may_change = (
-                policy_status is None
-                or policy_status.changes
-                or find_step_in_progress(assignment) is not None
-            )
+            may_change = policy_status is None or policy_status.changes or find_step_in_progress(assignment) is not None
             is_no_op = changes_nothing and not may_change
             return _classify_for_policy(
                 self._state_view,
@@ -512,8 +437,7 @@ class RolloutNodes:
             )
 
         self._classes = {
-            (key, changes_nothing): self._classes.get((key, changes_nothing))
-            or evaluate(node_index)
+            (key, changes_nothing): self._classes.get((key, changes_nothing)) or evaluate(node_index)
             for key, node_index in zip(keys.tolist(), first_indexes.tolist(), strict=True)
         }
         return list(self._classes.values()), indexes
@@ -548,16 +472,10 @@ def _classify_for_policy(
     if policy_status is None or policy_status.holds_target:
         return _classify_at_target(policy_status, step, history.target)
     is_broken = step.state in BROKEN_PHASES
-    assigned_revision = (
-        read_revision(state_view, history, policy_status.pinned) if policy_status.pinned else None
-    )
+    assigned_revision = read_revision(state_view, history, policy_status.pinned) if policy_status.pinned else None
     is_aborted = assigned_revision is not None and assigned_revision.is_aborted
     revision = choose_revision(
-        history,
-        policy_status.pinned,
-        is_pin_aborted=is_aborted,
-        is_wave_open=is_open,
-        needs_repair=is_broken,
+        history, policy_status.pinned, is_pin_aborted=is_aborted, is_wave_open=is_open, needs_repair=is_broken
     )
     is_rollback = is_aborted and revision == id_or_empty(history.stable)
     # Only a local retry leaves a node behind the revision that it has pinned.
@@ -571,17 +489,14 @@ def _classify_for_policy(
         changes=policy_status.changes,
         may_step=revision != policy_status.pinned or may_retry,
         revision=revision,
-        needs_update=has_slot
-        or (policy_status.stable_changes if is_rollback else policy_status.changes),
+        needs_update=has_slot or (policy_status.stable_changes if is_rollback else policy_status.changes),
         is_rollback=is_rollback,
         is_broken=is_broken,
         is_busy=is_busy,
     )
 
 
-def _classify_at_target(
-    policy_status: NodePolicyStatus | None, step: Step, target: Revision | None
-) -> NodeClass:
+def _classify_at_target(policy_status: NodePolicyStatus | None, step: Step, target: Revision | None) -> NodeClass:
     """Classifies a node that needs no further update. Only an update to the target revision counts as a success or a
     failure.
     """
@@ -606,18 +521,12 @@ def _classify_at_target(
     return NodeClass("unapplied" if is_unapplied else "unchanged")
 
 
-def _classify_for_job(
-    rollout: Rollout, assignment: Assignment, *, is_selected: bool, is_open: bool
-) -> NodeClass:
+def _classify_for_job(rollout: Rollout, assignment: Assignment, *, is_selected: bool, is_open: bool) -> NodeClass:
     """Determines a node's state and next step in a job rollout. `is_open` is whether the node's wave has started."""
     step = find_step(assignment, rollout.run.name) or Step()
     # Compare deadlines to distinguish this job from a deleted job with the same name.
-    has_started = (
-        rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
-    )
-    if has_started and not (
-        rollout.job and is_job_step_retried(step, rollout.target, rollout.job.marks.local_retries)
-    ):
+    has_started = rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
+    if has_started and not (rollout.job and is_job_step_retried(step, rollout.target, rollout.job.marks.local_retries)):
         return _classify_by_step(step)
     if not (is_selected or has_started):
         return NodeClass()

@@ -19,16 +19,10 @@ from federation.errors import InvalidWrite
 from federation.state.state import FederationState
 from souverix.v1 import drift_pb2, rollout_pb2
 
-_ENDED = (
-    rollout_pb2.ROLLOUT_STATE_COMPLETED,
-    rollout_pb2.ROLLOUT_STATE_ABORTED,
-    rollout_pb2.ROLLOUT_STATE_EXPIRED,
-)
+_ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 
 
-def pending_rollouts(
-    state: FederationState, columns: NodeColumns, rows: Rows, now_ms: int
-) -> Column:
+def pending_rollouts(state: FederationState, columns: NodeColumns, rows: Rows, now_ms: int) -> Column:
     """Returns the number of policy and job rollouts that have not yet started on each node.
 
     Args:
@@ -39,9 +33,7 @@ def pending_rollouts(
     """
     codes, indexes = np.unique(columns.column("policy_statuses", rows), return_inverse=True)
     policy_statuses = columns.values["policy_statuses"].values
-    counts: Column = np.array(
-        [len(find_policies_behind(policy_statuses[code])) for code in codes], np.int32
-    )[indexes]
+    counts: Column = np.array([len(find_policies_behind(policy_statuses[code])) for code in codes], np.int32)[indexes]
     jobs: dict[DomainRun, set[str]] = defaultdict(set)
     for code in np.unique(columns.column("domain", rows)):
         domain = columns.values["domain"].values[code]
@@ -49,28 +41,19 @@ def pending_rollouts(
             for subject in state.iter_subjects(owner, "jobs"):
                 jobs[DomainRun(owner, owner, subject)].add(domain)
     for run, domains in jobs.items():
-        if read_run_record(state, run, run.owner).state in _ENDED or not (
-            rollout := read_rollout(state, run)
-        ):
+        if read_run_record(state, run, run.owner).state in _ENDED or not (rollout := read_rollout(state, run)):
             continue
         try:
             nodes = RolloutNodes(state, rollout)
         except InvalidWrite:  # The filter was written by a newer version of Souverix.
             continue
-        selection = nodes.classify(
-            Snapshot(columns, now_ms, {}), rows[columns.in_domains(domains, rows)]
-        )
+        selection = nodes.classify(Snapshot(columns, now_ms, {}), rows[columns.in_domains(domains, rows)])
         counts += np.isin(rows, selection.rows[selection.flag_mask("is_behind")])
     return counts
 
 
 def explain_wait(
-    state: FederationState,
-    columns: NodeColumns,
-    groups: GroupIndex,
-    row: int,
-    now_ms: int,
-    delay: drift_pb2.DriftDelay,
+    state: FederationState, columns: NodeColumns, groups: GroupIndex, row: int, now_ms: int, delay: drift_pb2.DriftDelay
 ) -> None:
     """Adds the specific reason why a node is waiting for a rollout to a drift delay, if the reason is known.
 
@@ -84,9 +67,7 @@ def explain_wait(
     """
     snapshot, rows = Snapshot(columns, now_ms, {}), np.array([row])
     domain = columns.values["domain"].values[columns.column("domain")[row]]
-    if (
-        rollout := read_rollout(state, parse_run_name(delay.policy)._replace(domain=domain))
-    ) is None:
+    if (rollout := read_rollout(state, parse_run_name(delay.policy)._replace(domain=domain))) is None:
         return
     try:
         selection = RolloutNodes(state, rollout).select(snapshot, rows, groups=groups)

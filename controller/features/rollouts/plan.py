@@ -32,20 +32,12 @@ MAX_LISTED: Final = 8
 
 
 def plan_rollout(
-    state: FederationState,
-    snapshot: Snapshot,
-    name: str,
-    strategy: RolloutStrategy,
-    rows: Rows,
+    state: FederationState, snapshot: Snapshot, name: str, strategy: RolloutStrategy, rows: Rows
 ) -> tuple[RolloutPlan, list[str]]:
     """Returns the plan for updating `rows` under the policy or job `name`, and the blockers to that rollout."""
     plan, blockers, owner = RolloutPlan(), list[str](), name.split("/")[1]
-    is_connected = snapshot.columns.in_domains(
-        set(list_connected_subtree(state.authority, owner)), rows
-    )
-    plan.sites.extend(
-        _plan_sites(state, snapshot, name, rows, is_withheld=bool(is_connected.any()))
-    )
+    is_connected = snapshot.columns.in_domains(set(list_connected_subtree(state.authority, owner)), rows)
+    plan.sites.extend(_plan_sites(state, snapshot, name, rows, is_withheld=bool(is_connected.any())))
     blockers += (
         f"air-gapped {site.domain} is not its own master-of-record, so each step there needs a round "
         f"trip; transfer its authority to {record.controller}"
@@ -54,9 +46,7 @@ def plan_rollout(
     )
     if not len(rows := rows[is_connected]):
         return plan, blockers
-    is_ready = is_reachable(snapshot, rows) & build_rollout_filter(strategy.condition, owner)(
-        snapshot, rows
-    )
+    is_ready = is_reachable(snapshot, rows) & build_rollout_filter(strategy.condition, owner)(snapshot, rows)
     domains = snapshot.column("domain", rows)
     order = np.argsort(domains, kind="stable")
     by_domain = {
@@ -85,20 +75,14 @@ def plan_rollout(
         else:
             waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
 
-    node_times_s = (
-        snapshot.column("usual_update_s", rows) + get_step_limits(strategy).soak_ms / 1000
-    )
+    node_times_s = snapshot.column("usual_update_s", rows) + get_step_limits(strategy).soak_ms / 1000
     duration_s = 0.0
     for index, wave in enumerate([*strategy.waves, None]):
         in_wave = waves == index
         node_count, ready_count = int(in_wave.sum()), int(is_ready[in_wave].sum())
-        plan.waves.add(
-            name=wave.name if wave else "", ready=ready_count, deferred=node_count - ready_count
-        )
+        plan.waves.add(name=wave.name if wave else "", ready=ready_count, deferred=node_count - ready_count)
         if node_count:
-            duration_s += float(node_times_s[in_wave].sum()) / min(
-                disruption_budget(strategy), node_count
-            )
+            duration_s += float(node_times_s[in_wave].sum()) / min(disruption_budget(strategy), node_count)
         if wave:
             best_case = RolloutWaveCounts(succeeded=node_count)
             if shortfall := explain_unfinished_wave(wave, best_case):
@@ -127,9 +111,7 @@ def _plan_sites(
         if collection == "jobs":
             delivery = "gets the job with its next bundle"
             if is_withheld:
-                delivery = (
-                    "gets the job with a bundle that is exported after it has passed all waves"
-                )
+                delivery = "gets the job with a bundle that is exported after it has passed all waves"
         elif is_withheld:
             history = read_policy_history(state, owner, source_id, site)
             revision = find_site_revision(history).revision
@@ -161,9 +143,7 @@ def filter_warnings(
     """Yields a warning if a rollout's filters read values that a subdomain does not share with `owner`."""
     filters = (node_filter, strategy.condition, *(wave.node_filter for wave in strategy.waves))
     domains = state.authority.list_subtree(owner) if any(map(reads_inventory, filters)) else []
-    if restricted_domains := {
-        restricting_domain(state, OBSERVATIONS, domain, owner) for domain in domains
-    } - {""}:
+    if restricted_domains := {restricting_domain(state, OBSERVATIONS, domain, owner) for domain in domains} - {""}:
         yield (
             "filters on firmware, reported_model or reported_serial match no nodes in "
             f"{format_name_list(sorted(restricted_domains))}, because a data policy restricts these values; create the "
@@ -173,11 +153,7 @@ def filter_warnings(
 
 def list_observed_domains(state: FederationState, owner: str) -> set[str]:
     """Returns the domains in which a policy of `owner` updates no nodes, because they are or inherit observe-only."""
-    return {
-        domain
-        for root in find_observe_only_domains(state, owner)
-        for domain in state.authority.list_subtree(root)
-    }
+    return {domain for root in find_observe_only_domains(state, owner) for domain in state.authority.list_subtree(root)}
 
 
 def describe_observe_only(state_view: StateView, owner: str) -> str:
@@ -199,11 +175,7 @@ def coverage_warnings(replica: Replica, owner: str, plan: RolloutPlan) -> Iterat
     yield from unreachable[:MAX_LISTED]
     if omitted := unreachable[MAX_LISTED:]:
         yield f"no current data from {format_count(len(omitted), 'more domain')}"
-    if (
-        (unread := replica.nodes.list_unread()) is None
-        or unread
-        or replica.nodes.find_outdated_rows().any()
-    ):
+    if (unread := replica.nodes.list_unread()) is None or unread or replica.nodes.find_outdated_rows().any():
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):
         yield f"this controller knows only the nodes in {freshness.own_domain} and its subdomains"

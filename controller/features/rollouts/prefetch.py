@@ -55,12 +55,7 @@ RETRY_S, SLOW_RETRY_S = 15.0, 120.0
 _UNKNOWN: Final = -1
 
 #: The node aspects that determine which releases a node receives.
-_NODE_ASPECTS: Final = (
-    aspects.INVENTORY,
-    aspects.NODE_SPEC,
-    aspects.NODE_ASSIGNMENT,
-    aspects.DESIRED_STATE,
-)
+_NODE_ASPECTS: Final = (aspects.INVENTORY, aspects.NODE_SPEC, aspects.NODE_ASSIGNMENT, aspects.DESIRED_STATE)
 
 _log = logging.getLogger(__name__)
 
@@ -120,9 +115,7 @@ class ReleasePrefetcher:
             self._unscanned_domains |= applied.authority_domains
             self._plans = dict.fromkeys(self._plans)
         for key in applied.select_keys(aspects.ROLLOUT_RUN):
-            if (run := parse_run_subject(key.domain, key.subject)) and self._is_master_of_record(
-                run.domain
-            ):
+            if (run := parse_run_subject(key.domain, key.subject)) and self._is_master_of_record(run.domain):
                 self._plans.setdefault(run)
         if self._plans:
             if any(map(affects_assignments, applied.non_node_keys())):
@@ -141,17 +134,10 @@ class ReleasePrefetcher:
         ids = self._replica.nodes.columns.ids
         changed_nodes, self._changed_nodes = self._changed_nodes, set()
         self._nodes_without_report -= changed_nodes
-        rows = [
-            row
-            for subject in changed_nodes
-            if (row := ids.find_row(subject.partition("/")[2])) is not None
-        ]
+        rows = [row for subject in changed_nodes if (row := ids.find_row(subject.partition("/")[2])) is not None]
         for node in [node_id for node_id in self._withheld if self._links.get(node_id) is None]:
             del self._withheld[node]
-        releases_by_node, contents = (
-            defaultdict(bytes, self._withheld),
-            set(self._withheld.values()),
-        )
+        releases_by_node, contents = (defaultdict(bytes, self._withheld), set(self._withheld.values()))
         for run in list(self._plans):
             if (plan := self._get_plan(run)) is None:
                 continue
@@ -162,16 +148,10 @@ class ReleasePrefetcher:
                 recipient_rows, waiting_rows = plan.cached_rows, np.empty(0, np.int64)
             values = plan.contents.values
             contents.update(values[code] for code in np.unique(plan.codes[recipient_rows]))
-            for row, code in zip(
-                waiting_rows.tolist(), plan.codes[waiting_rows].tolist(), strict=True
-            ):
+            for row, code in zip(waiting_rows.tolist(), plan.codes[waiting_rows].tolist(), strict=True):
                 # Concatenating protobuf messages merges them.
                 releases_by_node[ids.get_id(row)] += values[code]
-        self._due_s = {
-            digest: self._due_s.get(digest, 0.0)
-            for content in contents
-            for digest in _digests_in(content)
-        }
+        self._due_s = {digest: self._due_s.get(digest, 0.0) for content in contents for digest in _digests_in(content)}
         self._notify(releases_by_node)
 
     async def _scan_domains(self) -> None:
@@ -213,27 +193,18 @@ class ReleasePrefetcher:
         codes = plan.codes = np.concatenate([plan.codes, new_row_codes])
         rows, is_recipient = selection.rows, selection.flag_mask("changes")
         if len(unevaluated_rows := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
-            assignments, desired = (
-                Assignments(self._state, rollout.run.domain),
-                DesiredStates(self._state),
-            )
+            assignments, desired = (Assignments(self._state, rollout.run.domain), DesiredStates(self._state))
             for row in unevaluated_rows.tolist():
                 node = assignments.read_node(f"nodes/{(node_id := columns.ids.get_id(row))}")
                 if not node.report.actual.ByteSize():
                     self._nodes_without_report.add(node.subject)
                 codes[row] = plan.contents.code(
-                    desired.serialize_upcoming_releases(
-                        node.domain, node_id, _get_next_versions(node, rollout)
-                    )
+                    desired.serialize_upcoming_releases(node.domain, node_id, _get_next_versions(node, rollout))
                 )
                 await asyncio.sleep(0)
         is_recipient &= codes[rows] > 0
-        may_start = is_reachable(
-            selection.snapshot, rows[is_recipient & selection.flag_mask("may_step")]
-        )
-        is_active = (
-            len(unevaluated_rows) or may_start.any() or self._replica.nodes.freshness().pending
-        )
+        may_start = is_reachable(selection.snapshot, rows[is_recipient & selection.flag_mask("may_step")])
+        is_active = len(unevaluated_rows) or may_start.any() or self._replica.nodes.freshness().pending
         plan.cached_rows = None if is_active else rows[is_recipient]
         return rows[is_recipient], rows[is_recipient & selection.startable()]
 
@@ -259,9 +230,7 @@ class ReleasePrefetcher:
                 self._notified_nodes.discard(node)
                 continue
             if content and content != link.upcoming:
-                if capacity > 0 and all(
-                    self._due_s[digest] is None for digest in _digests_in(content)
-                ):
+                if capacity > 0 and all(self._due_s[digest] is None for digest in _digests_in(content)):
                     capacity -= 1
                 else:
                     content = b""

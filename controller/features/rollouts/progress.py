@@ -20,13 +20,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from controller.features.rollouts.counts import (
-    ACTIVE,
-    FAILED,
-    IN_PROGRESS,
-    UNFINISHED,
-    count_nodes,
-)
+from controller.features.rollouts.counts import ACTIVE, FAILED, IN_PROGRESS, UNFINISHED, count_nodes
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import (
@@ -104,9 +98,7 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
     if candidate.node and (is_site_testing or not needs_borrowing):
         _await_canary(run, rollout)
         return False
-    if not (
-        candidate.node or run.has_changes or run.silent_domains or count_nodes(run.waves, *FAILED)
-    ):
+    if not (candidate.node or run.has_changes or run.silent_domains or count_nodes(run.waves, *FAILED)):
         run.changes_nothing = True
         if deferred_count := count_nodes(run.waves, "deferred"):
             run.reason = f"the revision changes no node, but {format_count(deferred_count, 'node')} cannot take it now"
@@ -123,8 +115,7 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
     run.reason = "no node is available as a canary"
     if not may_borrow:
         run.reason = (
-            f"{wave_display_name(waves[0], 0)}: no node that matches the wave's filter is "
-            "available as a canary"
+            f"{wave_display_name(waves[0], 0)}: no node that matches the wave's filter is available as a canary"
         )
     run.reason += format_other_counts(run.waves if may_borrow else run.waves[:1])
     if run.silent_domains:
@@ -140,9 +131,7 @@ def _await_canary(run: RolloutRun, rollout: Rollout) -> None:
     if run.candidate.is_unreachable:
         run.reason = f"the canary {run.candidate.node} is in a domain without current data"
     elif waves := rollout.strategy.waves:
-        run.reason = (
-            f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
-        )
+        run.reason = f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
     elif rollout.site:
         run.reason = "waiting for the first node to update and soak"
 
@@ -161,9 +150,7 @@ def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bo
     elif index < len(waves) and not (rollout.skips_waves or rollout.site):
         run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
     else:
-        run.reason += (
-            "; to lift a window, freeze or group limit, see `souverixctl rollout override --help`"
-        )
+        run.reason += "; to lift a window, freeze or group limit, see `souverixctl rollout override --help`"
     run.is_stalled = wait.needs_user and not count_nodes([run.waves[index]], *ACTIVE)
     return True
 
@@ -184,9 +171,7 @@ def is_complete(run: RolloutRun) -> bool:
     return run.is_stable and not count_nodes(run.waves, *UNFINISHED)
 
 
-def set_state(
-    run: RolloutRun, rollout: Rollout, blocker: str = "", changed_release: str = ""
-) -> None:
+def set_state(run: RolloutRun, rollout: Rollout, blocker: str = "", changed_release: str = "") -> None:
     """Sets a rollout's state and reason, and flags it as stalled if it needs user action.
 
     Args:
@@ -196,9 +181,7 @@ def set_state(
         changed_release: Describes a release whose digest has changed since the revision was created, if any has.
     """
     is_done = is_complete(run) and not (blocker or run.pending_sites)
-    run.state, reason = derive_state(
-        RolloutConditions(rollout, is_done, changed_release=changed_release)
-    )
+    run.state, reason = derive_state(RolloutConditions(rollout, is_done, changed_release=changed_release))
     if run.state in AWAITING_USER:
         run.reason = reason
         run.is_stalled = bool(reason) and run.state != rollout_pb2.ROLLOUT_STATE_ABORTED
@@ -223,8 +206,6 @@ def _explain_starvation(run: RolloutRun, rollout: Rollout) -> str:
             f"{', '.join(run.withholding_domains)}; raise maxUnavailable, or resume the rollout if "
             "that controller was replaced"
         )
-    if run.used >= disruption_budget(rollout.strategy) and count_nodes(
-        run.waves, "stuck", "silent", "deferred"
-    ):
+    if run.used >= disruption_budget(rollout.strategy) and count_nodes(run.waves, "stuck", "silent", "deferred"):
         return "the disruption budget is exhausted by nodes that are down; repair them or raise maxUnavailable"
     return ""

@@ -56,12 +56,7 @@ _ALL_NODES: Final = "nodes"
 _LINKS: Final = "links"
 
 #: The aspects of a node that can advance its steps.
-_PROGRESS_ASPECTS: Final = (
-    aspects.ACTUAL_STATE,
-    aspects.LINK_STATE,
-    aspects.DELIVERY,
-    aspects.DESIRED_STATE,
-)
+_PROGRESS_ASPECTS: Final = (aspects.ACTUAL_STATE, aspects.LINK_STATE, aspects.DELIVERY, aspects.DESIRED_STATE)
 
 #: If one of these aspects changes while a node's write is queued, its steps are re-evaluated inside the commit.
 _STEP_INPUTS: Final = (
@@ -123,9 +118,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
             self._review_tracked_nodes()
-        elif self._tracked_nodes and any(
-            map(self._has_completed, applied.select_keys(aspects.ROLLOUT_RUN))
-        ):
+        elif self._tracked_nodes and any(map(self._has_completed, applied.select_keys(aspects.ROLLOUT_RUN))):
             self._review_tracked_nodes()
         if any(map(self._engine.roles.tracks_steps, applied.authority_domains)):
             self.queue.add(_ALL_NODES)
@@ -135,10 +128,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             ):
                 self.queue.add(subject)
         if self._tracked_nodes:
-            nodes = (
-                f"nodes/{key.subject.rpartition('/')[2]}"
-                for key in applied.select_keys(*_PROGRESS_ASPECTS)
-            )
+            nodes = (f"nodes/{key.subject.rpartition('/')[2]}" for key in applied.select_keys(*_PROGRESS_ASPECTS))
             self.queue.add_all(filter(self._tracked_nodes.__contains__, nodes))
 
     def _has_completed(self, key: Key) -> bool:
@@ -175,18 +165,12 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if has_partial_import := self._has_partial_import():
             self._runs_awaiting_import.add(run)
         decision = self._engine.decide(
-            run,
-            origin,
-            wall_clock_ms(),
-            unreachable_children,
-            has_partial_import=has_partial_import,
+            run, origin, wall_clock_ms(), unreachable_children, has_partial_import=has_partial_import
         )
         if decision is None:
             return None
         return (
-            partial(self._write, decision=decision)
-            if decision.has_writes
-            else _requeue_delay_s(decision.deadline_ms)
+            partial(self._write, decision=decision) if decision.has_writes else _requeue_delay_s(decision.deadline_ms)
         )
 
     def _has_partial_import(self) -> bool:
@@ -232,20 +216,14 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         old_record = read_run_record(proposal, run, run.domain)
         remainder = self._engine.write(proposal, decision)
         new_record = read_run_record(proposal, run, run.domain)
-        if (new_record.state, new_record.released_waves) != (
-            old_record.state,
-            old_record.released_waves,
-        ):
+        if (new_record.state, new_record.released_waves) != (old_record.state, old_record.released_waves):
             record = audit_pb2.AuditRecord(
                 action="rollout.progressed",
                 resource=run.name,
                 reason=rollout_pb2.RolloutState.Name(new_record.state),
                 message=new_record.reason,
                 origin=audit_pb2.AUDIT_ORIGIN_ROLLOUT,
-                details={
-                    "revision": new_record.revision,
-                    "released_waves": str(new_record.released_waves),
-                },
+                details={"revision": new_record.revision, "released_waves": str(new_record.released_waves)},
             )
             add_changes(record, changes_between("rollout_run", old_record, new_record))
             self.audit(proposal, run.domain, record)
@@ -258,14 +236,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         nodes = self.replica.nodes
         if (dirty_nodes := nodes.list_dirty()) is None:
             return self.commit_interval_s
-        self.queue.scan(
-            partial(self._iter_nodes_with_steps, dirty_nodes, has_stale_rows=nodes.has_stale_rows())
-        )
+        self.queue.scan(partial(self._iter_nodes_with_steps, dirty_nodes, has_stale_rows=nodes.has_stale_rows()))
         return None
 
-    def _iter_nodes_with_steps(
-        self, dirty_nodes: list[str], *, has_stale_rows: bool
-    ) -> Iterator[str | None]:
+    def _iter_nodes_with_steps(self, dirty_nodes: list[str], *, has_stale_rows: bool) -> Iterator[str | None]:
         """Yields the nodes whose rows show active steps, or may fail to show them. Yields None to let the queue pause.
 
         A stale row still shows its node's steps, unless a change of authority has selected another of several
@@ -305,19 +279,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         node = find_node(self.state, subject)
         if node is None or not self._engine.roles.tracks_steps(domain := node.placement.domain):
             return None
-        assignments, has_recent_heartbeat = (
-            self._assignments_in(domain),
-            partial(self._has_recent_heartbeat, subject),
-        )
+        assignments, has_recent_heartbeat = (self._assignments_in(domain), partial(self._has_recent_heartbeat, subject))
         find_nodes = self.replica.nodes.groups.find_known_nodes
         record, is_changed, deadline_ms = advance_steps(
-            self.state,
-            domain,
-            subject,
-            wall_clock_ms(),
-            has_recent_heartbeat,
-            find_nodes,
-            assignments,
+            self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, find_nodes, assignments
         )
         assignment_summary = serialize_outline(record)
         if deadline_ms or is_changed or needs_tracking(assignment_summary, assignments):
@@ -330,18 +295,11 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         def write(proposal: Proposal) -> None:
             if not self._engine.roles.tracks_steps(domain):
                 return
-            save = partial(
-                write_assignment, unconfirmed=self._engine.roles.is_acting_master(domain)
-            )
-            if (
-                self._assignments.get(domain) is assignments
-                and list(map(proposal.siblings, keys)) == inputs
-            ):
+            save = partial(write_assignment, unconfirmed=self._engine.roles.is_acting_master(domain))
+            if self._assignments.get(domain) is assignments and list(map(proposal.siblings, keys)) == inputs:
                 save(proposal, domain, subject, deepcopy(record), self.principal)
             elif (current := find_node(proposal, subject)) and current.placement.domain == domain:
-                refreshed = advance_steps(
-                    proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat, find_nodes
-                )
+                refreshed = advance_steps(proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat, find_nodes)
                 if refreshed.is_changed:
                     save(proposal, domain, subject, refreshed.record, self.principal)
 
@@ -363,8 +321,4 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
 
 def _requeue_delay_s(deadline_ms: int | None) -> float | None:
-    return (
-        None
-        if deadline_ms is None
-        else min(MAX_WAIT_S, max(1, deadline_ms - wall_clock_ms()) / 1000)
-    )
+    return None if deadline_ms is None else min(MAX_WAIT_S, max(1, deadline_ms - wall_clock_ms()) / 1000)

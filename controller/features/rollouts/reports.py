@@ -22,18 +22,9 @@ from controller.features.rollouts.counts import (
     defer_active_nodes,
     sum_by_wave,
 )
-from controller.features.rollouts.domain_progress import (
-    STATES_BY_STATUS,
-    classify_progress,
-    group_progress,
-)
+from controller.features.rollouts.domain_progress import STATES_BY_STATUS, classify_progress, group_progress
 from controller.features.rollouts.groups import find_group_blocking_run
-from controller.features.rollouts.nodes import (
-    NodeClass,
-    RolloutNodes,
-    RolloutSelection,
-    parse_policy_status,
-)
+from controller.features.rollouts.nodes import NodeClass, RolloutNodes, RolloutSelection, parse_policy_status
 from controller.features.rollouts.rollout import (
     Rollout,
     describe_local_stops,
@@ -47,12 +38,7 @@ from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.evidence import find_drain_reason, get_reported_reason
-from controller.fleet.assignment.record import (
-    Step,
-    find_step,
-    find_step_in_progress,
-    read_assignment,
-)
+from controller.fleet.assignment.record import Step, find_step, find_step_in_progress, read_assignment
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.states import StepObservation
 from controller.fleet.commands.delivery import DeliveryTarget
@@ -90,29 +76,18 @@ class RolloutReports(ServicePart):
         state, page = self._state, parse_page(request)
         run = await resolve_readable_run(self._replica, request, caller)
         await self._replica.nodes.catch_up()
-        freshness, reply = (
-            get_current_freshness(self._replica),
-            rollout_pb2.ExplainRolloutResponse(),
-        )
+        freshness, reply = (get_current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse())
         status = await require_rollout_status(self._replica, run)
         if not status.HasField("strategy"):
             return reply
-        subtree = [
-            domain
-            for domain in state.authority.list_subtree(run.domain)
-            if is_known_domain(state, domain)
-        ]
+        subtree = [domain for domain in state.authority.list_subtree(run.domain) if is_known_domain(state, domain)]
         if run.is_owner:
             connected_domains = set(list_connected_subtree(state.authority, run.domain))
             # A site's own rollout that has completed needs no newer data.
             has_site_completed = status.complete and freshness.is_air_gapped(run.domain)
             if has_site_completed:
-                connected_domains -= {
-                    domain for domain in subtree if freshness.is_air_gapped(domain)
-                }
-            stale_reasons = freshness.explain_unreachable(
-                [domain for domain in subtree if domain in connected_domains]
-            )
+                connected_domains -= {domain for domain in subtree if freshness.is_air_gapped(domain)}
+            stale_reasons = freshness.explain_unreachable([domain for domain in subtree if domain in connected_domains])
             if unreported_domain_count := read_run_record(state, run, run.owner).silent_domains:
                 stale_reasons.append(
                     f"no report on this revision yet from {format_count(unreported_domain_count, 'domain')}"
@@ -158,9 +133,7 @@ class RolloutReports(ServicePart):
         reply.sites.extend(build_site_messages(state, domain_reports[0].rollout))
         if run.is_owner:
             reply.warnings.extend(_iter_missing_components(domain_reports))
-        failures = [
-            failure for domain in domain_reports if (failure := domain.get_failure_before_abort())
-        ]
+        failures = [failure for domain in domain_reports if (failure := domain.get_failure_before_abort())]
         reply.warnings.extend(failures[:MAX_EXAMPLES])
 
         tables = [domain.get_remaining_nodes(index) for index, domain in enumerate(domain_reports)]
@@ -187,10 +160,7 @@ class RolloutReports(ServicePart):
 
 
 def _iter_progress(
-    status: rollout_pb2.Rollout,
-    domains: Sequence[_DomainReport],
-    freshness: Freshness,
-    desired_states: DesiredStates,
+    status: rollout_pb2.Rollout, domains: Sequence[_DomainReport], freshness: Freshness, desired_states: DesiredStates
 ) -> Iterator[rollout_pb2.RolloutProgress]:
     """Yields the rows of `ExplainRolloutResponse.progress`. The first of `domains` is the requested one."""
     top = domains[0].rollout
@@ -268,9 +238,7 @@ class _DomainReport(NamedTuple):
             defer_active_nodes(waves)
         return sum_by_wave([[Counts()] * wave_count, waves])
 
-    def find_example(
-        self, status: str, desired_states: DesiredStates
-    ) -> rollout_pb2.RolloutNode | None:
+    def find_example(self, status: str, desired_states: DesiredStates) -> rollout_pb2.RolloutNode | None:
         """Returns a node of the earliest wave among those that give the domain its progress status, if any do."""
         selection, states = self.selection, STATES_BY_STATUS.get(status)
         if not states or not len(indexes := np.flatnonzero(selection.in_state(*states))):
@@ -284,10 +252,7 @@ class _DomainReport(NamedTuple):
         `remaining_in_site` is the number of nodes that the domain's site, if any, has yet to update.
         """
         state, run = self.state, self.rollout.run
-        record, parent = (
-            read_run_record(state, run, run.domain),
-            state.authority.records[run.domain].parent,
-        )
+        record, parent = (read_run_record(state, run, run.domain), state.authority.records[run.domain].parent)
         if not (record.holder or self.is_unreachable):
             return
         # A site borrows no slots, and its last known usage would pass for the current one.
@@ -298,9 +263,7 @@ class _DomainReport(NamedTuple):
             read_run_record(state, run, parent).downstream[record.holder]
         )
         open_waves = (
-            record.waves[: read_run_record(state, run, self.rollout.lead_domain).released_waves]
-            if may_continue
-            else ()
+            record.waves[: read_run_record(state, run, self.rollout.lead_domain).released_waves] if may_continue else ()
         )
         may_update = count_nodes(open_waves, *ACTIVE, "deferred")
         if self.is_unreachable and run.domain == self.rollout.site:
@@ -345,32 +308,16 @@ class _DomainReport(NamedTuple):
         is_unknown = selection.in_state(*ACTIVE) & self.is_progress_unknown
         states = np.where(is_unknown, NODE_STATES.index("deferred"), selection.states)
         count = len(states)
-        table = np.stack(
-            [
-                states,
-                selection.waves,
-                selection.rows,
-                np.full(count, domain_index),
-                np.arange(count),
-            ]
-        )
+        table = np.stack([states, selection.waves, selection.rows, np.full(count, domain_index), np.arange(count)])
         return table[:, is_shown]
 
-    def describe_node(
-        self, index: int, state: str, desired_states: DesiredStates
-    ) -> rollout_pb2.RolloutNode:
+    def describe_node(self, index: int, state: str, desired_states: DesiredStates) -> rollout_pb2.RolloutNode:
         """Builds the API message for the node at `index` in the selection."""
         selection, run = self.selection, self.rollout.run
         node = rollout_pb2.RolloutNode(
-            node=selection.node_id(index),
-            domain=run.domain,
-            wave=int(selection.waves[index]) + 1,
-            state=state,
+            node=selection.node_id(index), domain=run.domain, wave=int(selection.waves[index]) + 1, state=state
         )
-        columns, node_class = (
-            selection.snapshot.columns,
-            selection.classes[selection.class_indexes[index]],
-        )
+        columns, node_class = (selection.snapshot.columns, selection.classes[selection.class_indexes[index]])
         policy_statuses = columns.values["policy_statuses"].values[
             columns.column("policy_statuses")[selection.rows[index]]
         ]
@@ -379,18 +326,14 @@ class _DomainReport(NamedTuple):
             case "deferred" if self.is_unreachable:
                 condition = "catching up" if self.is_replaying else "disconnected"
                 node.reason = f"domain {run.domain} is {condition}, so the node's state is unknown"
-            case "deferred" if (
-                self.is_unreported and NODE_STATES[selection.states[index]] in ACTIVE
-            ):
+            case "deferred" if self.is_unreported and NODE_STATES[selection.states[index]] in ACTIVE:
                 node.reason = f"no report on this rollout yet from {run.domain}"
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
             case "deferred" if self.rollout.local_stops and not node_class.may_step:
                 node.reason = describe_local_stops(self.rollout)
             case "deferred":
-                node.reason = policy_status.blocker or self._explain_deferral(
-                    index, node_class, desired_states
-                )
+                node.reason = policy_status.blocker or self._explain_deferral(index, node_class, desired_states)
             case "ready":
                 node.reason = self._explain_wait(index, node_class)
             case "blocked":
@@ -408,26 +351,18 @@ class _DomainReport(NamedTuple):
         if node_class.may_step and self.selection.awaits_earlier_wave()[index]:
             return f"waiting for wave {self.selection.open_wave_count} in {run.domain}"
         if node_class.may_step:
-            return (
-                "waiting for a slot in the budget"
-                if read_run_record(self.state, run, run.domain).needed
-                else ""
-            )
+            return "waiting for a slot in the budget" if read_run_record(self.state, run, run.domain).needed else ""
         if rollout.is_aborted or rollout.is_paused:
             return f"the rollout is {'aborted' if rollout.is_aborted else 'paused'}"
         if rollout.is_withheld:
             return "the job has not passed all waves upstream"
         return "waiting for its wave"
 
-    def _explain_deferral(
-        self, index: int, node_class: NodeClass, desired_states: DesiredStates
-    ) -> str:
+    def _explain_deferral(self, index: int, node_class: NodeClass, desired_states: DesiredStates) -> str:
         """Explains why the node at `index` cannot be updated now."""
         rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
         node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
-        restrictions = get_step_restrictions(
-            self.state, rollout, snapshot.now_ms, is_rollback=node_class.is_rollback
-        )
+        restrictions = get_step_restrictions(self.state, rollout, snapshot.now_ms, is_rollback=node_class.is_rollback)
         reasons = list(check_levels(restrictions.levels, snapshot.now_ms).reasons)
         if not restrictions.has_exception:
             reasons += desired_states.check_change(domain, node, snapshot.now_ms).reasons
@@ -441,9 +376,7 @@ class _DomainReport(NamedTuple):
         if active_step is not None and active_step.source != rollout.run.name:
             reasons.append(f"{active_step.source} is updating the node")
         if node_class.needs_update and (
-            status := find_group_blocking_run(
-                self.state, self.groups, rollout.run, node, snapshot.now_ms
-            )
+            status := find_group_blocking_run(self.state, self.groups, rollout.run, node, snapshot.now_ms)
         ):
             reasons.append(status.describe(self.state, domain))
         if not reasons and rollout.strategy.condition:
@@ -453,17 +386,13 @@ class _DomainReport(NamedTuple):
     def _get_step_reason(self, node: rollout_pb2.RolloutNode) -> str:
         """Returns the reason for the state of a node's rollout step, with any details that the node reported."""
         state, subject, detail = self.state, f"nodes/{node.node}", ""
-        step = (
-            find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()
-        )
+        step = find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()
         if node.state == "draining":
             detail = find_drain_reason(step, read_latest_report(state, node.domain, subject))
         elif node.state in ("updating", "silent"):
             detail = get_reported_reason(step, read_latest_report(state, node.domain, subject))
         elif step.reason == StepObservation.NOT_DONE.value:
-            detail = get_delivery(
-                state, DeliveryTarget(node.domain, step.command_id, node.node)
-            ).error_message
+            detail = get_delivery(state, DeliveryTarget(node.domain, step.command_id, node.node)).error_message
         reason = ": ".join(filter(None, (step.reason, detail)))
         withdrawal = step.withdrawal_reason and f"withdrawing the update: {step.withdrawal_reason}"
         return "; ".join(filter(None, (reason, withdrawal)))

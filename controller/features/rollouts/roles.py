@@ -35,9 +35,9 @@ class RolloutRoles:
         for domain, record in tree.records.items():
             if self._serves(domain) != (record.master_of_record == self._controller):
                 authority_domain = tree.find_domain_served_by(record.master_of_record)
-                if (
-                    peer_domain := authority_domain if self._serves(domain) else domain
-                ) and is_disconnected(peer_domain):
+                if (peer_domain := authority_domain if self._serves(domain) else domain) and is_disconnected(
+                    peer_domain
+                ):
                     self._partitioned_domains.add(domain)
         return self._partitioned_domains != previously_partitioned
 
@@ -45,11 +45,7 @@ class RolloutRoles:
         """Returns whether this controller acts on behalf of the domain's unreachable master-of-record. Writes made in
         this role are unconfirmed.
         """
-        record = (
-            self._state.authority.records.get(domain)
-            if domain in self._partitioned_domains
-            else None
-        )
+        record = self._state.authority.records.get(domain) if domain in self._partitioned_domains else None
         return bool(record and record.master_of_record != self._controller and self._serves(domain))
 
     def manages_rollouts(self, domain: str) -> bool:
@@ -63,9 +59,7 @@ class RolloutRoles:
         """Returns whether this controller tracks the update progress of the domain's nodes. Tracking requires current
         node reports.
         """
-        return self.manages_rollouts(domain) and (
-            domain not in self._partitioned_domains or self._serves(domain)
-        )
+        return self.manages_rollouts(domain) and (domain not in self._partitioned_domains or self._serves(domain))
 
     def can_deliver(self, domain: str) -> bool:
         """Returns whether a new step would reach the domain's nodes, either now or with a scheduled sync."""

@@ -5,19 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.revisions.history import (
-    PolicyHistory,
-    get_policy_for_key,
-    read_policy_history,
-)
+from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
-from controller.fleet.rollouts.exceptions import (
-    Restrictions,
-    get_restrictions,
-    parse_exception_subject,
-)
+from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
@@ -83,10 +75,7 @@ class Rollout:
 
     def matches_record(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
-        return bool(record.holder) and (record.revision, record.target) == (
-            self.revision,
-            self.target,
-        )
+        return bool(record.holder) and (record.revision, record.target) == (self.revision, self.target)
 
 
 def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:

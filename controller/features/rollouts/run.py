@@ -30,17 +30,8 @@ from controller.features.rollouts.counts import (
     sum_by_wave,
 )
 from controller.features.rollouts.nodes import LocalNodeSummary
-from controller.features.rollouts.progress import (
-    advance_waves,
-    has_successful_canary,
-    is_complete,
-    set_state,
-)
-from controller.features.rollouts.rollout import (
-    Rollout,
-    read_rollout,
-    read_run_record,
-)
+from controller.features.rollouts.progress import advance_waves, has_successful_canary, is_complete, set_state
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
 from controller.features.rollouts.sites import (
     describe_pending_sites,
     has_passed_in_a_site,
@@ -66,9 +57,7 @@ from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 MAX_EXAMPLES: Final = 3
 
 #: A bundle replays weeks of history, so its remainder can pause or replace the revision that a site sees first.
-_PARTIAL_IMPORT: Final = (
-    "waiting until all volumes of the latest bundle, or a newer bundle, are imported"
-)
+_PARTIAL_IMPORT: Final = "waiting until all volumes of the latest bundle, or a newer bundle, are imported"
 
 _HOLDER_REPLACED: Final = (
     "the master-of-record was replaced or restored from a backup, so disconnected domains may still "
@@ -128,9 +117,7 @@ class NextRun(NamedTuple):
     is_for_sites_only: bool = False
 
 
-def slot_holder_id(
-    previous_run: RolloutRun, state: FederationState, domain: str, origin: Origin
-) -> str:
+def slot_holder_id(previous_run: RolloutRun, state: FederationState, domain: str, origin: Origin) -> str:
     """Returns the ID of a domain's slot holder: "{domain}/{controller}/{incarnation}/{first authority term}".
 
     A controller that regains authority becomes a new holder, because it may have returned slots without its parent
@@ -150,19 +137,13 @@ def slot_holder_id(
 
 
 def read_tree_view(
-    state: FederationState,
-    rollout: Rollout,
-    unreachable: Collection[str],
-    *,
-    has_partial_import: bool = False,
+    state: FederationState, rollout: Rollout, unreachable: Collection[str], *, has_partial_import: bool = False
 ) -> RolloutTreeView:
     """Reads the rollout records of the lead, parent and child domains. `unreachable` lists the disconnected child
     domains.
     """
     run, tree = rollout.run, state.authority
-    child_sites = {
-        child for child in tree.list_children(run.domain) if has_manual_link(tree, child)
-    }
+    child_sites = {child for child in tree.list_children(run.domain) if has_manual_link(tree, child)}
     children = {
         child: read_run_record(state, run, child)
         for child in tree.list_children(run.domain)
@@ -179,25 +160,18 @@ def read_tree_view(
     unreported_children = [
         name
         for name, child_record in children.items()
-        if rollout.is_staged
-        and not rollout.matches_record(child_record)
-        and not is_hidden_by_collision(state, name)
+        if rollout.is_staged and not rollout.matches_record(child_record) and not is_hidden_by_collision(state, name)
     ]
     target = rollout.history.target if rollout.history and rollout.is_lead else None
     return RolloutTreeView(
         lead_record=None if rollout.is_lead else read_run_record(state, run, rollout.lead_domain),
-        parent=None
-        if rollout.is_lead
-        else read_run_record(state, run, tree.records[run.domain].parent),
+        parent=None if rollout.is_lead else read_run_record(state, run, tree.records[run.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
         child_sites=child_sites,
-        site_records=read_site_records(state, rollout)
-        if run.is_owner and rollout.is_staged
-        else {},
+        site_records=read_site_records(state, rollout) if run.is_owner and rollout.is_staged else {},
         unreported_children=unreported_children,
         awaited_count=sum(
-            name not in unreachable
-            and not _has_aborted_locally(state, rollout, name, children[name])
+            name not in unreachable and not _has_aborted_locally(state, rollout, name, children[name])
             for name in unreported_children
         ),
         unreachable=unreachable,
@@ -209,9 +183,7 @@ def read_tree_view(
     )
 
 
-def _has_aborted_locally(
-    state: FederationState, rollout: Rollout, child: str, record: RolloutRun
-) -> bool:
+def _has_aborted_locally(state: FederationState, rollout: Rollout, child: str, record: RolloutRun) -> bool:
     """Returns whether a child's record has another target because of a local abort, so that no report will follow."""
     if record.revision != rollout.revision:
         return False
@@ -231,11 +203,7 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
 
 
 def next_run(
-    previous_run: RolloutRun,
-    holder: str,
-    rollout: Rollout,
-    tree_view: RolloutTreeView,
-    local_nodes: LocalNodeSummary,
+    previous_run: RolloutRun, holder: str, rollout: Rollout, tree_view: RolloutTreeView, local_nodes: LocalNodeSummary
 ) -> NextRun:
     """Computes a domain's next run record and the resulting actions.
 
@@ -260,20 +228,12 @@ def next_run(
         or (tree_view.lead_record is not None and tree_view.lead_record.uncovered)
     )
     slots = _update_slot_accounts(
-        previous_run,
-        run,
-        rollout,
-        tree_view,
-        local_nodes if may_use_slots else local_nodes._replace(demand=0),
+        previous_run, run, rollout, tree_view, local_nodes if may_use_slots else local_nodes._replace(demand=0)
     )
     lead_record = tree_view.lead_record if rollout.is_staged else None
     is_finished = _is_idle(run) and (lead_record is None or _is_idle(lead_record))
-    run.site_count = len(tree_view.child_sites) + sum(
-        child.site_count for child in tree_view.children
-    )
-    has_same_scope = rollout.matches_record(previous_run) and (
-        run.site_count == previous_run.site_count
-    )
+    run.site_count = len(tree_view.child_sites) + sum(child.site_count for child in tree_view.children)
+    has_same_scope = rollout.matches_record(previous_run) and (run.site_count == previous_run.site_count)
     if is_finished and has_same_scope and _is_idle(previous_run):
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
@@ -284,9 +244,7 @@ def next_run(
     return _lead(previous_run, update, rollout, tree_view) if rollout.is_lead else update
 
 
-def _list_applied_revisions(
-    previous_run: RolloutRun, run: RolloutRun, rollout: Rollout
-) -> list[str]:
+def _list_applied_revisions(previous_run: RolloutRun, run: RolloutRun, rollout: Rollout) -> list[str]:
     """Returns `RolloutRun.applied_revisions`.
 
     A revision that is not stable counts only once all nodes have it. A stable revision also counts in a subtree
@@ -310,19 +268,13 @@ def _aggregate_counts(
     """Fills `run` with the combined counts of the domain's own nodes and its children."""
     reports = list(filter(rollout.matches_record, tree_view.children))
     run.waves.extend(sum_by_wave([local_nodes.waves, *(report.waves for report in reports)]))
-    run.silent_domains = len(tree_view.unreported_children) + sum(
-        report.silent_domains for report in reports
-    )
-    run.awaited_domains = tree_view.awaited_count + sum(
-        report.awaited_domains for report in reports
-    )
+    run.silent_domains = len(tree_view.unreported_children) + sum(report.silent_domains for report in reports)
+    run.awaited_domains = tree_view.awaited_count + sum(report.awaited_domains for report in reports)
     run.has_changes = local_nodes.has_changes or any(report.has_changes for report in reports)
     waits = chain(local_nodes.waits, *(report.waits for report in reports))
     run.waits.extend(merge_waits(waits, len(run.waves)))
     run.is_stable = (
-        rollout.is_stable
-        and not tree_view.unreported_children
-        and all(report.is_stable for report in reports)
+        rollout.is_stable and not tree_view.unreported_children and all(report.is_stable for report in reports)
     )
     # A child that exceeds a limit stops the whole rollout, except in a site, where stops do not travel upstream.
     reports_to_act_on = (
@@ -330,9 +282,7 @@ def _aggregate_counts(
         for report in reports
         if rollout.site or not describe_exceeded_failure_limit(rollout.strategy, report.waves)
     )
-    run.failures = len(local_nodes.failed) + sum(
-        count_nodes(report.waves, *FAILED) for report in reports_to_act_on
-    )
+    run.failures = len(local_nodes.failed) + sum(count_nodes(report.waves, *FAILED) for report in reports_to_act_on)
     run.failures_checksum = local_nodes.failures_checksum
     candidates = [
         candidate
@@ -341,16 +291,11 @@ def _aggregate_counts(
     ]
     if candidates and not (rollout.is_stable or has_successful_canary(run, rollout)):
         run.candidate.CopyFrom(
-            min(
-                candidates,
-                key=lambda candidate: (candidate.is_unreachable, candidate.wave, candidate.node),
-            )
+            min(candidates, key=lambda candidate: (candidate.is_unreachable, candidate.wave, candidate.node))
         )
 
 
-def _sample_failure(
-    previous_run: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary
-) -> str:
+def _sample_failure(previous_run: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary) -> str:
     """Returns the example failure to record. To avoid extra writes, the example changes only with the revision or the
     set of failed nodes.
     """
@@ -408,11 +353,7 @@ def _update_slot_accounts(
         demand=local_nodes.demand,
     )
     run.used = local_nodes.used + sum(child.used for child in children)
-    reachable_holders = {
-        child.holder
-        for child in children
-        if holder_domain(child.holder) not in tree_view.unreachable
-    }
+    reachable_holders = {child.holder for child in children if holder_domain(child.holder) not in tree_view.unreachable}
     unreachable_slot_holders = {
         holder_domain(holder)
         for holder, account in run.downstream.items()
@@ -423,16 +364,12 @@ def _update_slot_accounts(
     return slots
 
 
-def _lead(
-    previous_run: RolloutRun, update: NextRun, rollout: Rollout, tree_view: RolloutTreeView
-) -> NextRun:
+def _lead(previous_run: RolloutRun, update: NextRun, rollout: Rollout, tree_view: RolloutTreeView) -> NextRun:
     """Sets the fields of `update.record` that only a lead domain maintains, and adds that domain's decisions."""
     run, sites = update.record, tree_view.site_records
     run.released_waves = rollout.initial_wave_count
     if rollout.matches_record(previous_run):
-        run.released_waves = min(
-            max(run.released_waves, previous_run.released_waves), len(run.waves)
-        )
+        run.released_waves = min(max(run.released_waves, previous_run.released_waves), len(run.waves))
         run.changes_nothing = previous_run.changes_nothing
         run.canaries.extend(previous_run.canaries)
     if rollout.is_stable or rollout.skips_waves:
@@ -461,9 +398,7 @@ def _lead(
         run.reason = "no node matched"
     if (run.state, run.revision) == (previous_run.state, previous_run.revision):
         run.state_time.CopyFrom(previous_run.state_time)
-    run.has_completed = is_complete(run) or (
-        previous_run.has_completed and previous_run.target == run.target
-    )
+    run.has_completed = is_complete(run) or (previous_run.has_completed and previous_run.target == run.target)
     return update
 
 
@@ -490,11 +425,7 @@ def _find_blocker(state: FederationState, rollout: Rollout) -> str:
 
     if rollout.history and (target := rollout.history.target) and defers_nodes(run.domain):
         descendants = list_connected_subtree(state.authority, run.domain)[1:]
-        with_artifacts = (
-            descendant
-            for descendant in descendants
-            if any(state.iter_subjects(descendant, "artifacts"))
-        )
+        with_artifacts = (descendant for descendant in descendants if any(state.iter_subjects(descendant, "artifacts")))
         for domain in (run.domain, *filter(defers_nodes, with_artifacts)):
             if reason := explain_missing_release(state, target, domain):
                 return reason

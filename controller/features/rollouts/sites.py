@@ -8,12 +8,7 @@ from controller.features.rollouts.counts import count_nodes, sum_by_wave
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
 from controller.fleet.revisions.holds import is_manual
-from controller.fleet.revisions.marks import (
-    MAX_REASON_LENGTH,
-    MarksDraft,
-    draft_local_resume,
-    read_local_marks,
-)
+from controller.fleet.revisions.marks import MAX_REASON_LENGTH, MarksDraft, draft_local_resume, read_local_marks
 from controller.fleet.revisions.sites import list_sites
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.state_view import StateView, summarize_names
@@ -40,32 +35,20 @@ def read_site_records(state: FederationState, rollout: Rollout) -> dict[str, Rol
 
 def list_pending_sites(rollout: Rollout, records: Mapping[str, RolloutRun]) -> list[str]:
     """Returns the sites that have not reported that all their nodes have the target."""
-    return [
-        site
-        for site, record in records.items()
-        if not (record.target == rollout.target and is_complete(record))
-    ]
+    return [site for site, record in records.items() if not (record.target == rollout.target and is_complete(record))]
 
 
 def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, RolloutRun]) -> bool:
     """Returns whether the target has changed a node of some site, and has passed that site's waves."""
     return any(
-        record.target == rollout.target
-        and record.is_stable
-        and count_nodes(record.waves, "succeeded")
+        record.target == rollout.target and record.is_stable and count_nodes(record.waves, "succeeded")
         for record in records.values()
     )
 
 
-def describe_pending_sites(
-    rollout: Rollout, pending: Sequence[str], records: Mapping[str, RolloutRun]
-) -> str:
+def describe_pending_sites(rollout: Rollout, pending: Sequence[str], records: Mapping[str, RolloutRun]) -> str:
     """Explains which sites a rollout is waiting for. A site that needs a user is named first."""
-    if stalled := [
-        site
-        for site in pending
-        if records[site].is_stalled and records[site].revision == rollout.revision
-    ]:
+    if stalled := [site for site in pending if records[site].is_stalled and records[site].revision == rollout.revision]:
         names = summarize_names(stalled, _MAX_NAMED_SITES)
         return f"last known to be blocked in air-gapped {names}: {records[stalled[0]].reason}"
     return f"no final result yet from air-gapped {summarize_names(pending, _MAX_NAMED_SITES)}"
@@ -99,9 +82,7 @@ def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> MarksDraf
     return draft_local_resume(state_view, rollout.id, domain)
 
 
-def build_site_messages(
-    state: FederationState, rollout: Rollout
-) -> Iterator[rollout_pb2.RolloutSite]:
+def build_site_messages(state: FederationState, rollout: Rollout) -> Iterator[rollout_pb2.RolloutSite]:
     """Yields the last known result of each site below the run's domain."""
     for site, record in read_site_records(state, rollout).items():
         message = rollout_pb2.RolloutSite(domain=site, state=record.state, reason=record.reason)
@@ -109,9 +90,7 @@ def build_site_messages(
             message.revision = "" if rollout.job else record.revision
             message.state_time.CopyFrom(record.state_time)
         if record.waves:
-            message.nodes.CopyFrom(
-                sum_by_wave([[rollout_pb2.RolloutWaveCounts()], record.waves])[0]
-            )
+            message.nodes.CopyFrom(sum_by_wave([[rollout_pb2.RolloutWaveCounts()], record.waves])[0])
         if in_site := read_rollout(state, rollout.run._replace(domain=site)):
             message.delivery = _describe_delivery(in_site, record)
             message.passed_revision = _find_passed_revision(in_site)

@@ -52,9 +52,7 @@ RULES: Final = (
     RolloutStateRule(
         ROLLOUT_STATE_WAITING,
         "the latest change is awaiting approval (unless it is an aborted job)",
-        lambda now: (
-            now.rollout.approval_blocker and not (now.rollout.job and now.rollout.is_aborted)
-        ),
+        lambda now: now.rollout.approval_blocker and not (now.rollout.job and now.rollout.is_aborted),
         lambda now: now.rollout.approval_blocker,
     ),
     RolloutStateRule(
@@ -74,9 +72,7 @@ RULES: Final = (
         "every domain reports that the revision is stable and assigned to all nodes",
         lambda now: now.is_complete,
     ),
-    RolloutStateRule(
-        ROLLOUT_STATE_TAIL, "all waves have passed", lambda now: now.rollout.is_stable
-    ),
+    RolloutStateRule(ROLLOUT_STATE_TAIL, "all waves have passed", lambda now: now.rollout.is_stable),
     RolloutStateRule(
         ROLLOUT_STATE_PAUSED,
         "a release's digest has changed since the revision was created",

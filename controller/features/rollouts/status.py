@@ -12,19 +12,9 @@ from typing import Final
 
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
-from controller.features.rollouts.rollout import (
-    Rollout,
-    describe_local_stops,
-    read_rollout,
-    read_run_record,
-)
+from controller.features.rollouts.rollout import Rollout, describe_local_stops, read_rollout, read_run_record
 from controller.features.rollouts.run import MAX_EXAMPLES, mark_unreachable
-from controller.features.rollouts.states import (
-    AWAITING_USER,
-    UPDATING,
-    RolloutConditions,
-    derive_state,
-)
+from controller.features.rollouts.states import AWAITING_USER, UPDATING, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.history import Revision
@@ -49,9 +39,7 @@ def parse_run_name(name: str) -> DomainRun:
             owner, source_id = last.split(".", 1) if "." in last else (domain, last)
             if all(map(is_valid_id, (domain, owner, source_id))):
                 return DomainRun(domain, owner, f"{collection}/{source_id}")
-    raise InvalidField(
-        "name", 'must be "domains/{domain}/policies/{id}" or "domains/{domain}/jobs/{id}"'
-    )
+    raise InvalidField("name", 'must be "domains/{domain}/policies/{id}" or "domains/{domain}/jobs/{id}"')
 
 
 def build_rollout_message(state_view: StateView, name: str) -> rollout_pb2.Rollout | None:
@@ -79,11 +67,7 @@ def build_rollout_status(
     share = _build_share_status(state_view, rollout, record)
     if (stops := rollout.local_stops) and share.state != rollout_pb2.ROLLOUT_STATE_EXPIRED:
         # A local stop takes effect at once, whatever the records say, and also while an edit awaits approval.
-        share.state = (
-            rollout_pb2.ROLLOUT_STATE_ABORTED
-            if rollout.is_aborted
-            else rollout_pb2.ROLLOUT_STATE_PAUSED
-        )
+        share.state = rollout_pb2.ROLLOUT_STATE_ABORTED if rollout.is_aborted else rollout_pb2.ROLLOUT_STATE_PAUSED
         share.reason, share.complete = describe_local_stops(rollout), False
         share.state_time.CopyFrom(stops[0].time)
     return share
@@ -97,10 +81,7 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     status.state, status.reason = _get_current_state(rollout, owner_record)
     if (users := rollout.stopped_by) and status.state in AWAITING_USER:
         status.reason = f"{status.reason} ({users})" if status.reason else users
-    status.awaits_approval, status.complete = (
-        bool(approval_blocker),
-        not (approval_blocker or rollout.is_staged),
-    )
+    status.awaits_approval, status.complete = (bool(approval_blocker), not (approval_blocker or rollout.is_staged))
     if status.HasField("strategy"):
         status.budget, status.used = disruption_budget(rollout.strategy), owner_record.used
     if rollout.is_staged and rollout.matches_record(owner_record):
@@ -126,45 +107,27 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     return status
 
 
-def _get_current_state(
-    rollout: Rollout, owner_record: RolloutRun
-) -> tuple[rollout_pb2.RolloutState, str]:
+def _get_current_state(rollout: Rollout, owner_record: RolloutRun) -> tuple[rollout_pb2.RolloutState, str]:
     """Returns a rollout's state and reason. The owner's record can lag behind user actions, and is ignored if stale."""
     is_record_current = rollout.matches_record(owner_record)
     if is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
         return owner_record.state, owner_record.reason
     state, reason = derive_state(RolloutConditions(rollout, is_complete=not rollout.is_staged))
     if state in AWAITING_USER:
-        return (
-            state,
-            owner_record.reason if is_record_current and owner_record.state == state else reason,
-        )
+        return (state, owner_record.reason if is_record_current and owner_record.state == state else reason)
     if not rollout.is_staged:
         return state, reason
-    is_resumed = (
-        owner_record.state == rollout_pb2.ROLLOUT_STATE_PAUSED
-        and owner_record.epoch != rollout.epoch
-    )
-    if (
-        not is_record_current
-        or is_resumed
-        or owner_record.state == rollout_pb2.ROLLOUT_STATE_WAITING
-    ):
+    is_resumed = owner_record.state == rollout_pb2.ROLLOUT_STATE_PAUSED and owner_record.epoch != rollout.epoch
+    if not is_record_current or is_resumed or owner_record.state == rollout_pb2.ROLLOUT_STATE_WAITING:
         return rollout_pb2.ROLLOUT_STATE_UNSPECIFIED, _NOT_PROCESSED
     return owner_record.state, owner_record.reason
 
 
-def _build_share_status(
-    state_view: StateView, rollout: Rollout, record: RolloutRun
-) -> rollout_pb2.Rollout:
+def _build_share_status(state_view: StateView, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Rollout:
     """Builds the status of one descendant domain's part of a rollout, without revealing other domains' data."""
     run, share = rollout.run, _build_base_status(state_view, rollout)
     share.name = run.share_name
-    share.share_domain, share.awaits_approval, share.approver = (
-        run.domain,
-        bool(rollout.approval_blocker),
-        "",
-    )
+    share.share_domain, share.awaits_approval, share.approver = (run.domain, bool(rollout.approval_blocker), "")
     if share.HasField("strategy"):
         remove_filters(share.strategy)
         share.budget = disruption_budget(rollout.strategy)
@@ -184,9 +147,7 @@ def _build_share_status(
         return share
     share.waves.extend(record.waves)
     share.used = record.used
-    share.reason = rollout.approval_blocker or describe_exceeded_failure_limit(
-        rollout.strategy, record.waves
-    )
+    share.reason = rollout.approval_blocker or describe_exceeded_failure_limit(rollout.strategy, record.waves)
     # The reason for a stop upstream can name the nodes of other domains.
     if rollout.is_lead and share.state not in AWAITING_USER:
         share.reason = lead_reason
@@ -208,11 +169,7 @@ def _build_base_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.R
     status.exceptions.extend(list_exceptions(state_view, run))
     for stop, _ in islice(iter_local_stops(state_view, run), MAX_LISTED):
         status.local_stops.add(
-            domain=stop.domain,
-            abort=stop.abort,
-            principal=stop.principal,
-            reason=stop.reason,
-            time=stop.time,
+            domain=stop.domain, abort=stop.abort, principal=stop.principal, reason=stop.reason, time=stop.time
         )
     if rollout.is_staged or (latest and latest.is_staged):
         status.strategy.CopyFrom(rollout.strategy)
@@ -230,7 +187,4 @@ def _summarize_revision(revision: Revision) -> str:
     if revision.is_deletion:
         return "deletion"
     components = sorted(revision.spec.components.items())
-    return ", ".join(
-        f"{name} {spec.target_version or spec.updater or 'configuration'}"
-        for name, spec in components
-    )
+    return ", ".join(f"{name} {spec.target_version or spec.updater or 'configuration'}" for name, spec in components)

@@ -65,19 +65,12 @@ def start_policy_steps(
             now_ms=proposal.wall_ms,
         )
         if result is not StartResult.NOTHING:
-            write_assignment(
-                proposal, domain, node.subject, node.record, principal, unconfirmed=unconfirmed
-            )
+            write_assignment(proposal, domain, node.subject, node.record, principal, unconfirmed=unconfirmed)
     return starts[STEPS_PER_COMMIT:]
 
 
 def start_job_steps(
-    proposal: Proposal,
-    rollout: Rollout,
-    job: Job,
-    starts: Sequence[StepStart],
-    controller: str,
-    groups: GroupIndex,
+    proposal: Proposal, rollout: Rollout, job: Job, starts: Sequence[StepStart], controller: str, groups: GroupIndex
 ) -> None:
     """Drafts a job's steps, and a single command that targets all of their nodes.
 
@@ -133,9 +126,7 @@ def start_job_steps(
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 
 
-def _awaits_group(
-    proposal: Proposal, groups: GroupIndex, rollout: Rollout, start: StepStart
-) -> bool:
+def _awaits_group(proposal: Proposal, groups: GroupIndex, rollout: Rollout, start: StepStart) -> bool:
     """Returns whether a node must wait for its redundancy group, counting the changes in the proposed commit."""
     run, node = rollout.run, start.node
     if not start.node_class.needs_update:
@@ -144,9 +135,9 @@ def _awaits_group(
         return False
     # The rollback of a node that holds a slot is recorded even while the node is offline.
     needs_connection = start.needs_slot or rollout.job is not None
-    return (
-        needs_connection and not is_observed(proposal, run.domain, node)
-    ) or find_group_blocking_run(proposal, groups, run, node, proposal.wall_ms) is not None
+    return (needs_connection and not is_observed(proposal, run.domain, node)) or find_group_blocking_run(
+        proposal, groups, run, node, proposal.wall_ms
+    ) is not None
 
 
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
@@ -155,23 +146,12 @@ def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
     Otherwise, if `policy` stops overriding a value, the node could receive an outdated value from another policy, such
     as an old password.
     """
-    skipped_policies = {
-        policy,
-        *(step.source for step in node.record.steps if step.state in UNAVAILABLE),
-    }
+    skipped_policies = {policy, *(step.source for step in node.record.steps if step.state in UNAVAILABLE)}
     for name, history in node.assignments.staged.items():
         target = history.target
         is_open = target is not None and target.has_passed_waves and not target.is_paused
         if target and is_open and name not in skipped_policies and not node.holds_target(name):
-            start_step(
-                node,
-                name,
-                target.id,
-                wave=0,
-                is_wave_by_id=True,
-                has_free_slot=False,
-                now_ms=now_ms,
-            )
+            start_step(node, name, target.id, wave=0, is_wave_by_id=True, has_free_slot=False, now_ms=now_ms)
 
 
 def _is_wave_by_id(rollout: Rollout, start: StepStart) -> bool:

@@ -13,9 +13,7 @@ from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import advice_pb2, rollout_pb2
 
 
-def describe_exceeded_failure_limit(
-    strategy: rollout_pb2.RolloutStrategy, waves: Sequence[Counts]
-) -> str:
+def describe_exceeded_failure_limit(strategy: rollout_pb2.RolloutStrategy, waves: Sequence[Counts]) -> str:
     """Describes the failure limit that has been exceeded, or returns an empty string.
 
     Args:
@@ -29,9 +27,7 @@ def describe_exceeded_failure_limit(
             f"{format_count(started_count, 'node')} failed, and the limit is 0"
         )
     if (failed_count := count_nodes(waves, *FAILED)) > strategy.max_failures:
-        return (
-            f"{format_count(failed_count, 'node')} failed, and the limit is {strategy.max_failures}"
-        )
+        return f"{format_count(failed_count, 'node')} failed, and the limit is {strategy.max_failures}"
     return ""
 
 
@@ -70,9 +66,7 @@ def count_open_waves(
     return len(waves)
 
 
-def advise(
-    status: rollout_pb2.Rollout, stale_reasons: Sequence[str]
-) -> tuple[advice_pb2.Advice, list[str]]:
+def advise(status: rollout_pb2.Rollout, stale_reasons: Sequence[str]) -> tuple[advice_pb2.Advice, list[str]]:
     """Returns advice on whether to continue a rollout, and the reasons. `stale_reasons` describes domains with stale
     counts.
     """
@@ -104,10 +98,7 @@ def format_other_counts(waves: Sequence[Counts]) -> str:
     counts = {
         "failed": count_nodes(waves, *FAILED),
         "cannot be updated now": count_nodes(waves, "deferred"),
-        **{
-            state: count_nodes(waves, state)
-            for state in ("blocked", "unapplied", "overridden", "unchanged")
-        },
+        **{state: count_nodes(waves, state) for state in ("blocked", "unapplied", "overridden", "unchanged")},
     }
     return "".join(f"; {count} {label}" for label, count in counts.items() if count)
 

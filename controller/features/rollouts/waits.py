@@ -56,18 +56,14 @@ def merge_waits(waits: Iterable[WaveWait], wave_count: int) -> list[WaveWait]:
     return [merged[wave] for wave in sorted(merged)]
 
 
-def _explain_node(
-    state_view: StateView, rollout: Rollout, groups: GroupIndex, node: str, now_ms: int
-) -> WaveWait:
+def _explain_node(state_view: StateView, rollout: Rollout, groups: GroupIndex, node: str, now_ms: int) -> WaveWait:
     """Returns a wait with the fields that describe one waiting node."""
     domain = rollout.run.domain
     step = find_step_in_progress(read_assignment(state_view, domain, f"nodes/{node}"))
     if step is not None and step.source != rollout.run.name:
         return WaveWait(example=f"{node} until {step.source} has updated it")
     reasons, until_ms = DesiredStates(state_view).check_change(domain, node, now_ms)
-    if not reasons and (
-        status := find_group_blocking_run(state_view, groups, rollout.run, node, now_ms)
-    ):
+    if not reasons and (status := find_group_blocking_run(state_view, groups, rollout.run, node, now_ms)):
         example = f"{node}, because {status.describe(state_view, domain)}"
         if any(why.is_change for why in status.unavailable.values()):
             return WaveWait(example=example)
@@ -81,6 +77,4 @@ def _explain_node(
             wait.remedy = f"to proceed, run `souverixctl set domain {observed} --no-observe-only`"
         return wait
     until = datetime.fromtimestamp(until_ms // 1000, UTC)
-    return WaveWait(
-        example=f"{node} until {until:%Y-%m-%dT%H:%M:%SZ}, because {'; '.join(reasons)}"
-    )
+    return WaveWait(example=f"{node} until {until:%Y-%m-%dT%H:%M:%SZ}, because {'; '.join(reasons)}")

@@ -61,10 +61,7 @@ def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
         if wave.HasField("percent") and not 1 <= wave.percent <= 100:
             raise InvalidField(f"{path}.percent", "must be between 1 and 100")
         if any(_contains(earlier_wave, wave) for earlier_wave in waves[:index]):
-            problem = (
-                "selects no nodes, because an earlier wave already includes all nodes; percentages "
-                "are cumulative"
-            )
+            problem = "selects no nodes, because an earlier wave already includes all nodes; percentages are cumulative"
             raise InvalidField(path, problem)
 
 
@@ -111,9 +108,7 @@ class Waves:
             ids = snapshot.columns.ids.column(rows[is_new]).tolist()
             by_row = np.empty(len(snapshot.columns), np.int64)
             by_row[self._hashed_rows] = self._percentiles
-            by_row[rows[is_new]] = (
-                np.fromiter(map(zlib.crc32, ids, repeat(self._salt)), np.int64) % 100
-            )
+            by_row[rows[is_new]] = np.fromiter(map(zlib.crc32, ids, repeat(self._salt)), np.int64) % 100
             self._hashed_rows, self._percentiles = rows, by_row[rows]
         return self._percentiles
 
@@ -149,6 +144,4 @@ def is_permitted(
     """
     if has_exception:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
-    return can_start_update(
-        snapshot, rows, levels, obeys_windows=obeys_windows, checks_conditions=checks_conditions
-    )
+    return can_start_update(snapshot, rows, levels, obeys_windows=obeys_windows, checks_conditions=checks_conditions)

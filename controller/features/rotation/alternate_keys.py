@@ -24,9 +24,7 @@ _KEY_HASH_BYTES = hashlib.sha256().digest_size
 def list_used_keys(state: FederationState, domain: str, ca: x509.Certificate | None) -> list[bytes]:
     """Returns the `TrustReport.used_ca_keys` of a domain whose controller now uses `ca`, or has no usable CA."""
     keys, trust = _read_used_keys(state, domain), read_domain_trust(state, domain)
-    if trust and any(
-        key in trust.withdrawn and not trust.is_uncompromised_key(key) for key in keys
-    ):
+    if trust and any(key in trust.withdrawn and not trust.is_uncompromised_key(key) for key in keys):
         keys = []
     return _keep_latest([*keys, compute_certificate_key_hash(ca)]) if ca else keys
 
@@ -34,16 +32,12 @@ def list_used_keys(state: FederationState, domain: str, ca: x509.Certificate | N
 def list_recorded_keys(trust: DomainTrust, ca: x509.Certificate) -> list[bytes]:
     """Returns the hashes of the other keys in the recorded planned rotations of `ca`, including finished ones."""
     keys = {
-        compute_certificate_key_hash(other)
-        for other in trust.known_cas
-        if get_generation(other) == get_generation(ca)
+        compute_certificate_key_hash(other) for other in trust.known_cas if get_generation(other) == get_generation(ca)
     }
     return sorted(filter(trust.is_uncompromised_key, keys - {compute_certificate_key_hash(ca)}))
 
 
-def correct_keys(
-    state: FederationState, trust: DomainTrust, ca: x509.Certificate, keys: list[bytes]
-) -> list[bytes]:
+def correct_keys(state: FederationState, trust: DomainTrust, ca: x509.Certificate, keys: list[bytes]) -> list[bytes]:
     """Returns the alternate `keys` of `ca`, corrected by the child's report if the child is using `ca`.
 
     Only recorded keys are removed, and only unrecorded keys are added, so a child cannot request endless corrections.

@@ -87,11 +87,7 @@ class RotationService(ServicePart):
     """Implements the RotationService RPCs. `authenticator` is None if TLS is disabled."""
 
     def __init__(
-        self,
-        replica: Replica,
-        forwarder: Forwarder,
-        authenticator: CertificateAuthenticator | None,
-        users: UserTracker,
+        self, replica: Replica, forwarder: Forwarder, authenticator: CertificateAuthenticator | None, users: UserTracker
     ) -> None:
         super().__init__(replica)
         self._forwarder = forwarder
@@ -107,16 +103,12 @@ class RotationService(ServicePart):
             raise InvalidField("compromise_time", "must be in the past, and after 1970")
         rotation_id = generate_id(caller, request.request_id, ID_DIGITS)
 
-        def start(
-            _: StateView, trust: DomainTrust, now_ms: int
-        ) -> tuple[CertificateAuthority, str]:
+        def start(_: StateView, trust: DomainTrust, now_ms: int) -> tuple[CertificateAuthority, str]:
             if not request.HasField("new_root"):
                 return phases.start_ca_rotation(trust, rotation_id, now_ms, compromised_ms), ""
             roots = trust.roots or self._credentials().roots
             self._check_new_root(trust, roots, request.new_root)
-            ca_record = phases.start_root_rotation(
-                trust, rotation_id, now_ms, compromised_ms, roots, request.new_root
-            )
+            ca_record = phases.start_root_rotation(trust, rotation_id, now_ms, compromised_ms, roots, request.new_root)
             return ca_record, ""
 
         reply: rotation_pb2.StartRotationResponse = await self._apply_change(request, caller, start)
@@ -130,9 +122,7 @@ class RotationService(ServicePart):
         Raises `InvalidField` if the certificate is invalid or does not match the new CA key.
         """
 
-        def sign(
-            state_view: StateView, trust: DomainTrust, _: int
-        ) -> tuple[CertificateAuthority, str]:
+        def sign(state_view: StateView, trust: DomainTrust, _: int) -> tuple[CertificateAuthority, str]:
             with _raise_as_invalid_field("certificate"):
                 certificate = parse_der(request.certificate)
                 known_cas = self._credentials().ca_chain
@@ -140,9 +130,7 @@ class RotationService(ServicePart):
                 self._check_ca_chain(trust, chain, self._credentials().roots, "certificate")
                 csr = read_pending_csr(state_view, trust)
                 if csr and verify_csr(csr) != certificate.public_key():
-                    raise InvalidField(
-                        "certificate", "does not match the key that the controller generated"
-                    )
+                    raise InvalidField("certificate", "does not match the key that the controller generated")
             parent_trust = read_domain_trust(state_view, certificate_identity(chain[1]).domain)
             if parent_trust is not None and parent_trust.is_withdrawn(chain[1]):
                 raise InvalidField("certificate", "is signed by a withdrawn CA")
@@ -165,18 +153,12 @@ class RotationService(ServicePart):
             raise InvalidField("step", "is required")
         step = RotationStep(request.step)
 
-        def advance(
-            state_view: StateView, trust: DomainTrust, now_ms: int
-        ) -> tuple[CertificateAuthority, str]:
+        def advance(state_view: StateView, trust: DomainTrust, now_ms: int) -> tuple[CertificateAuthority, str]:
             if step is RotationStep.ROLL_BACK or not phases.is_step_allowed(trust, step):
                 return phases.apply_step(trust, step, now_ms), ""
             stragglers = self._build_status(state_view, trust).stragglers
-            blocker_count = (
-                stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
-            )
-            names = summarize_names(
-                [straggler.principal for straggler in stragglers.listed], MAX_LISTED_NAMES
-            )
+            blocker_count = stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
+            names = summarize_names([straggler.principal for straggler in stragglers.listed], MAX_LISTED_NAMES)
             if blocker_count and not request.force:
                 raise RotationNotReady(
                     f"the CA rotation for {request.domain} is still waiting for {names}; run "
@@ -185,9 +167,7 @@ class RotationService(ServicePart):
                 )
             return phases.apply_step(trust, step, now_ms), names
 
-        reply: rotation_pb2.AdvanceRotationResponse = await self._apply_change(
-            request, caller, advance
-        )
+        reply: rotation_pb2.AdvanceRotationResponse = await self._apply_change(request, caller, advance)
         return reply
 
     async def get_rotation(
@@ -215,9 +195,7 @@ class RotationService(ServicePart):
         Raises `JournalClosed` on a standby.
         """
         self._replica.require_leader()
-        if isinstance(client := get_current_identity(), ClientIdentity) and request.HasField(
-            "held"
-        ):
+        if isinstance(client := get_current_identity(), ClientIdentity) and request.HasField("held"):
             self._users.record_client(client, request.held)
         bundle = self._authenticator.trust_bundle() if self._authenticator else None
         reply = rotation_pb2.GetTrustBundleResponse(bundle=bundle)
@@ -246,25 +224,17 @@ class RotationService(ServicePart):
         table, domain = self._state.authority, self._require_domain(request.domain)
         parent = table.records[domain].parent
         if not parent:
-            self._replica.authorizer.require(
-                Role.FLEET_ADMIN, method_for_request(request), caller, domain
-            )
+            self._replica.authorizer.require(Role.FLEET_ADMIN, method_for_request(request), caller, domain)
         writer = delivering_controller(table, parent or domain)
         if writer and writer != self._state.controller:
             self._replica.require_leader()
             if not request.validate_only:
-                entry = caller.audit_record(
-                    method_for_request(request), request, resource=f"domains/{domain}"
-                )
-                await self._replica.journal().submit(
-                    lambda proposal: audit_forwarding(proposal, entry, domain, writer)
-                )
+                entry = caller.audit_record(method_for_request(request), request, resource=f"domains/{domain}")
+                await self._replica.journal().submit(lambda proposal: audit_forwarding(proposal, entry, domain, writer))
             serialized_request = request.SerializeToString()
             reply = create_response(request)
             reply.ParseFromString(
-                await self._forwarder.forward(
-                    writer, method_for_request(request), serialized_request, caller
-                )
+                await self._forwarder.forward(writer, method_for_request(request), serialized_request, caller)
             )
             return reply
         # A forwarded request comes from an upstream user, whose certificate is not affected by this rotation.
@@ -272,9 +242,7 @@ class RotationService(ServicePart):
 
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
-            ca_record, skipped_stragglers = change(
-                proposal, self._read_trust(proposal, domain), proposal.wall_ms
-            )
+            ca_record, skipped_stragglers = change(proposal, self._read_trust(proposal, domain), proposal.wall_ms)
             if isinstance(client, ClientIdentity) and not getattr(request, "force", False):
                 _check_caller_keeps_access(client, ca_record)
             context.write(*trust_key(domain), ca_record)
@@ -283,20 +251,11 @@ class RotationService(ServicePart):
             write_audit(proposal, record, domain=parent or domain)
 
         def fill_reply(state_view: StateView, reply: Any) -> None:
-            reply.rotation.CopyFrom(
-                self._build_status(state_view, self._read_trust(state_view, domain))
-            )
+            reply.rotation.CopyFrom(self._build_status(state_view, self._read_trust(state_view, domain)))
 
         resource = f"domains/{domain}"
         return await write(
-            self._replica,
-            request,
-            caller,
-            parent or domain,
-            resource,
-            decide,
-            fill_reply,
-            needs_authority=False,
+            self._replica, request, caller, parent or domain, resource, decide, fill_reply, needs_authority=False
         )
 
     def _require_domain(self, domain: str) -> str:
@@ -321,9 +280,7 @@ class RotationService(ServicePart):
         trust = read_domain_trust(state_view, domain)
         if trust is None and domain == self._own_domain:
             certificates = [to_der(ca) for ca in self._credentials().ca_chain[:-1][:1]]
-            trust = DomainTrust.parse(
-                CertificateAuthority(domain=domain, certificates=certificates)
-            )
+            trust = DomainTrust.parse(CertificateAuthority(domain=domain, certificates=certificates))
         if trust is None or not trust.certificates:
             raise WrongState(f"no CA found for domain {domain}", domain=domain)
         return trust
@@ -331,19 +288,14 @@ class RotationService(ServicePart):
     def _build_status(self, state_view: StateView, trust: DomainTrust) -> rotation_pb2.Rotation:
         reachable = get_current_freshness(self._replica).is_reachable
         status = build_rotation_status(
-            state_view,
-            trust,
-            lambda domain: domain == self._own_domain or reachable(domain) is True,
+            state_view, trust, lambda domain: domain == self._own_domain or reachable(domain) is True
         )
         if not status.roots and not self._state.authority.records[status.domain].parent:
             status.roots.extend(map(to_der, self._credentials().roots))
         return status
 
     def _check_new_root(
-        self,
-        trust: DomainTrust,
-        roots: tuple[x509.Certificate, ...],
-        new_root: rotation_pb2.NewRoot,
+        self, trust: DomainTrust, roots: tuple[x509.Certificate, ...], new_root: rotation_pb2.NewRoot
     ) -> None:
         """Raises `InvalidField` unless the new root is endorsed by a trusted root and certifies the active CA key."""
         if self._state.authority.records[trust.fact.domain].parent:
@@ -352,20 +304,12 @@ class RotationService(ServicePart):
             root, ca = parse_der(new_root.succession.next), parse_der(new_root.ca_certificate)
             if root not in find_reachable_roots(roots, [new_root.succession]):
                 raise InvalidField("new_root", "is not signed by a currently trusted root")
-            if certificate_identity(root) != certificate_identity(roots[0]) or not find_issuer(
-                root, [root]
-            ):
+            if certificate_identity(root) != certificate_identity(roots[0]) or not find_issuer(root, [root]):
                 raise InvalidField(
-                    "new_root",
-                    f"must be self-signed and have the identity {certificate_identity(roots[0])}",
+                    "new_root", f"must be self-signed and have the identity {certificate_identity(roots[0])}"
                 )
-            if compute_certificate_key_hash(root) in (
-                *map(compute_certificate_key_hash, roots),
-                *trust.withdrawn,
-            ):
-                raise InvalidField(
-                    "new_root", "reuses a current or former root key; generate a new key"
-                )
+            if compute_certificate_key_hash(root) in (*map(compute_certificate_key_hash, roots), *trust.withdrawn):
+                raise InvalidField("new_root", "reuses a current or former root key; generate a new key")
             self._check_ca_chain(trust, (ca, root), (root,), "new_root")
         if ca.public_key() != trust.certificates[0].public_key():
             raise InvalidField("new_root", "must include a certificate for the active CA key")
@@ -373,11 +317,7 @@ class RotationService(ServicePart):
             _check_generation(trust, ca, "new_root")
 
     def _check_ca_chain(
-        self,
-        trust: DomainTrust,
-        chain: tuple[x509.Certificate, ...],
-        roots: tuple[x509.Certificate, ...],
-        field: str,
+        self, trust: DomainTrust, chain: tuple[x509.Certificate, ...], roots: tuple[x509.Certificate, ...], field: str
     ) -> None:
         """Raises `InvalidField` or `CertificateRejected` unless `chain` is a valid CA chain for the domain."""
         verified_chain = verify_ca_chain(chain, roots, utc_now())
@@ -400,16 +340,14 @@ def _check_generation(trust: DomainTrust, certificate: x509.Certificate, field: 
         is_valid = generation == expected
     if not is_valid:
         raise InvalidField(
-            field,
-            f"has the wrong CA generation ({generation}); issue it with `pki issue-ca --generation {expected}`",
+            field, f"has the wrong CA generation ({generation}); issue it with `pki issue-ca --generation {expected}`"
         )
 
 
 def _check_caller_keeps_access(client: ClientIdentity, ca_record: CertificateAuthority) -> None:
     if client.issuer_key in DomainTrust.parse(ca_record).withdrawn:
         raise CallerLockedOut(
-            f"this step would invalidate your own certificate ({client.principal}); obtain a new "
-            "certificate first",
+            f"this step would invalidate your own certificate ({client.principal}); obtain a new certificate first",
             domain=ca_record.domain,
         )
 

@@ -11,19 +11,13 @@ from controller.scheduling.steady_clock import utc_now
 from federation.state.lockout import lockout_message
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
-from souverix.trust.certificates import (
-    certificate_identity,
-    compute_certificate_key_hash,
-    find_issuer,
-)
+from souverix.trust.certificates import certificate_identity, compute_certificate_key_hash, find_issuer
 from souverix.trust.generations import get_generation, highest_generation
 from souverix.trust.moves import MAX_NOTICES
 from souverix.v1.trust_pb2 import CaPath, CaReference
 
 
-def describe_descendant_ca(
-    state: FederationState, own_ca: x509.Certificate, domain: str
-) -> CaPath | None:
+def describe_descendant_ca(state: FederationState, own_ca: x509.Certificate, domain: str) -> CaPath | None:
     """Returns the active CAs from a child of `own_ca` down to `domain`.
 
     A revoked controller is described by the lowest generation that its replacement can have, without a key. So is a
@@ -45,9 +39,7 @@ def describe_descendant_ca(
         ca = trust.certificates[0]
         reference, parent_cas = _describe_ca(ca, parent_cas), _list_same_generation(ca, trust)
         is_retired = member in state.authority.retired
-        is_revoked = trust.is_withdrawn(ca) and (
-            is_retired or lockout_message(state, own_domain, member)
-        )
+        is_revoked = trust.is_withdrawn(ca) and (is_retired or lockout_message(state, own_domain, member))
         if is_revoked or not _is_valid_in_successors(state, member, ca):
             generation = min(reference.generation, highest_generation([ca], utc_now())) + 1
             reference, parent_cas = CaReference(domain=member, generation=generation), ()
@@ -71,14 +63,10 @@ def list_successors(state: FederationState, domain: str) -> list[str]:
 
 def _is_valid_in_successors(state: FederationState, domain: str, ca: x509.Certificate) -> bool:
     records = [read_domain_trust(state, each) for each in list_successors(state, domain)]
-    return len(records) < MAX_NOTICES and all(
-        trust is not None and not trust.is_withdrawn(ca) for trust in records
-    )
+    return len(records) < MAX_NOTICES and all(trust is not None and not trust.is_withdrawn(ca) for trust in records)
 
 
-def _list_same_generation(
-    ca: x509.Certificate, trust: DomainTrust | None
-) -> tuple[x509.Certificate, ...]:
+def _list_same_generation(ca: x509.Certificate, trust: DomainTrust | None) -> tuple[x509.Certificate, ...]:
     """Returns `ca` and the other CAs of its planned rotations, in which a revoked or retired child is not re-signed."""
     others = (other for other in trust.known_cas if other != ca) if trust else ()
     return (ca, *(other for other in others if get_generation(other) == get_generation(ca)))

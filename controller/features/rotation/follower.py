@@ -34,16 +34,12 @@ class TrustFollower:
 
     async def run(self) -> None:
         """Updates the key store whenever the CA records or this replica's certificate change, until cancelled."""
-        await (
-            self._replica.wait_until_replayed()
-        )  # The CA records are outdated until replay has finished.
+        await self._replica.wait_until_replayed()  # The CA records are outdated until replay has finished.
         while True:
             self._changed.clear()
             try:
                 current_credentials = self._credentials.current
-                if (
-                    desired_credentials := self._get_desired_credentials(current_credentials)
-                ) != current_credentials:
+                if (desired_credentials := self._get_desired_credentials(current_credentials)) != current_credentials:
                     await asyncio.to_thread(self._write, current_credentials, desired_credentials)
             except (OSError, TrustError) as error:
                 _log.error("failed to store root and CA certificates", extra={"error": str(error)})
@@ -58,9 +54,7 @@ class TrustFollower:
         roots = current_credentials.roots
         if (root := read_root_trust(state, domain)) is not None:
             # Without this check, a stolen root controller could make its children distrust its replacement.
-            bundle = TrustBundle(
-                roots=root.fact.roots, successions=root.fact.controller_successions
-            )
+            bundle = TrustBundle(roots=root.fact.roots, successions=root.fact.controller_successions)
             roots = select_trusted_roots(roots, bundle)
         chain = resolve_issuer_chain(state, current_credentials.leaf, current_credentials.ca_chain)
         return rechain_credentials(current_credentials, roots, chain[:-1])

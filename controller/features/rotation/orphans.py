@@ -45,9 +45,7 @@ def read_orphaned_ca(state: FederationState, domain: str) -> x509.Certificate | 
     write, record = state.winner(report_key(domain)), state.authority.records.get(domain)
     if write is None or record is None or write.origin.controller != record.controller:
         return None
-    if write.origin.incarnation <= state.validity.restrictions.revoked_incarnation(
-        record.controller
-    ):
+    if write.origin.incarnation <= state.validity.restrictions.revoked_incarnation(record.controller):
         return None
     with suppress(CertificateRejected):
         ca = parse_der(write.body().orphaned_ca)
@@ -65,9 +63,7 @@ def build_adopted_record(
     record = deepcopy(trust.fact)
     if get_generation(orphan) > get_generation(trust.certificates[0]):
         # The voided rotation replaced a compromised CA. The time of the compromise is lost, so assume the earliest.
-        withdraw_compromised(
-            record, trust, trust.certificates, _get_issue_ms(trust.certificates[0])
-        )
+        withdraw_compromised(record, trust, trust.certificates, _get_issue_ms(trust.certificates[0]))
     return replace_cas(DomainTrust.parse(record), successor, f"adopted-{now_ms}", now_ms)
 
 

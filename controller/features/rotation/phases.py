@@ -50,9 +50,7 @@ class RotationStep(enum.IntEnum):
 
 
 TRANSITIONS: Final[Transitions[RotationPhase, RotationStep]] = {
-    (RotationPhase.PREPARING, RotationStep.SWITCH): Transition(
-        RotationPhase.SWITCHING, "all members trust the new CA"
-    ),
+    (RotationPhase.PREPARING, RotationStep.SWITCH): Transition(RotationPhase.SWITCHING, "all members trust the new CA"),
     (RotationPhase.PREPARING, RotationStep.ROLL_BACK): Transition(
         RotationPhase.ROLLED_BACK, "the new CA is not in use yet"
     ),
@@ -104,8 +102,7 @@ def start_root_rotation(
     """
     if any(map(trust.is_withdrawn, trust.certificates)):
         raise WrongState(
-            f"rotate the compromised CA of {trust.fact.domain} first; otherwise the new root would "
-            "certify its key"
+            f"rotate the compromised CA of {trust.fact.domain} first; otherwise the new root would certify its key"
         )
     record = _init_rotation(trust, rotation_id, now_ms, compromised_ms)
     record.rotation.replaces_root = record.rotation.signed = True
@@ -152,20 +149,15 @@ def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> Certifica
     rotation, domain = trust.rotation, trust.fact.domain
     if not trust.is_rotating:
         raise WrongState(
-            f"no CA rotation is in progress for {domain}; start one with: souverixctl pki rotation "
-            f"start {domain}"
+            f"no CA rotation is in progress for {domain}; start one with: souverixctl pki rotation start {domain}"
         )
     phase = RotationPhase(rotation.phase)
     transition = TRANSITIONS.get((phase, step))
     if transition is None:
         steps = " or ".join(
-            _format_enum(allowed_step)
-            for from_phase, allowed_step in TRANSITIONS
-            if from_phase is phase
+            _format_enum(allowed_step) for from_phase, allowed_step in TRANSITIONS if from_phase is phase
         )
-        raise WrongState(
-            f"the CA rotation for {domain} is {_format_enum(phase)}; the next step must be {steps}"
-        )
+        raise WrongState(f"the CA rotation for {domain} is {_format_enum(phase)}; the next step must be {steps}")
     if step == RotationStep.ROLL_BACK and rotation.HasField("compromise_time"):
         raise WrongState(f"cannot roll back: the old key of {domain} is compromised")
     if step == RotationStep.SWITCH and not rotation.signed:
@@ -185,9 +177,7 @@ def outgoing_certificates(trust: DomainTrust) -> list[x509.Certificate]:
     """Returns the CAs and roots whose keys would be withdrawn if the rotation ended in its current phase."""
     retained_keys = set(map(compute_certificate_key_hash, _get_retained_certificates(trust)))
     return [
-        cert
-        for cert in (*trust.certificates, *trust.roots)
-        if compute_certificate_key_hash(cert) not in retained_keys
+        cert for cert in (*trust.certificates, *trust.roots) if compute_certificate_key_hash(cert) not in retained_keys
     ]
 
 
@@ -208,9 +198,7 @@ def _init_rotation(
     record.certificates[:] = map(to_der, trust.certificates[: MAX_CAS - 1])
     record.rotation.CopyFrom(
         rotation_pb2.RotationState(
-            id=rotation_id,
-            phase=rotation_pb2.ROTATION_PHASE_PREPARING,
-            start_time=timestamp(now_ms),
+            id=rotation_id, phase=rotation_pb2.ROTATION_PHASE_PREPARING, start_time=timestamp(now_ms)
         )
     )
     if compromised_ms is not None:
@@ -232,9 +220,7 @@ def _get_retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
 def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: int) -> None:
     """Removes the outgoing CAs and roots from the record, and marks them as withdrawn."""
     retained_certificates = _get_retained_certificates(trust)
-    record.certificates[:] = [
-        to_der(cert) for cert in trust.certificates if cert in retained_certificates
-    ]
+    record.certificates[:] = [to_der(cert) for cert in trust.certificates if cert in retained_certificates]
     record.roots[:] = [to_der(root) for root in trust.roots if root in retained_certificates]
     for successions in (record.successions, record.controller_successions):
         while successions and successions[-1].next not in record.roots:

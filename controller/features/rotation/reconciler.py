@@ -41,11 +41,7 @@ from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TR
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
-from souverix.pkcs11.keys import (
-    Pkcs11Key,
-    ensure_ca_key,
-    read_ca_key,
-)
+from souverix.pkcs11.keys import Pkcs11Key, ensure_ca_key, read_ca_key
 from souverix.trust.ca import IssuingCa, new_csr, verify_csr
 from souverix.trust.certificates import (
     certificate_identity,
@@ -112,11 +108,7 @@ class RotationReconciler(Reconciler[str]):
         try:
             outcome = await (self._move_keys_to_token() if key == OWN_KEYS else self._rotate(key))
         except KeyUnavailable as error:
-            effect = (
-                "the ca.key setting has not been fully applied"
-                if key == OWN_KEYS
-                else "a CA rotation is blocked"
-            )
+            effect = "the ca.key setting has not been fully applied" if key == OWN_KEYS else "a CA rotation is blocked"
             problems[key] = f"{effect}: {error}"
             return KEY_RETRY_S
         problems.pop(key, None)
@@ -184,17 +176,13 @@ class RotationReconciler(Reconciler[str]):
         current_ca = issuer.current_ca()
         changes: dict[str, bytes | None] = {}
         published_keys = set(map(compute_certificate_key_hash, trust.certificates))
-        needs_new_key = (
-            trust.awaits_signature and SPARE_KEY_PREFIX + trust.rotation.id not in spare_keys
-        )
+        needs_new_key = trust.awaits_signature and SPARE_KEY_PREFIX + trust.rotation.id not in spare_keys
         for name, key in spare_keys.items():
             key_hash = public_key_hash(key.public_key())
             if key_hash not in published_keys and (needs_new_key or key_hash in trust.withdrawn):
                 changes[name] = None
         if needs_new_key:
-            changes[SPARE_KEY_PREFIX + trust.rotation.id] = to_pem(
-                await _generate_next_key(issuer, trust)
-            )
+            changes[SPARE_KEY_PREFIX + trust.rotation.id] = to_pem(await _generate_next_key(issuer, trust))
         desired_ca = self._get_desired_ca(trust, current_ca)
         if desired_ca is not None and desired_ca.certificates != current_ca.certificates:
             changes[CA_ENTRY] = ca_to_pem(desired_ca)
@@ -217,36 +205,24 @@ class RotationReconciler(Reconciler[str]):
             return None
         for certificate in trust.certificates:
             if (key := self._find_private_key(certificate, current_ca)) is not None:
-                chain = (
-                    certificate,
-                    *resolve_issuer_chain(self.state, certificate, current_ca.certificates),
-                )
+                chain = (certificate, *resolve_issuer_chain(self.state, certificate, current_ca.certificates))
                 return IssuingCa(key, chain) if certificate_identity(chain[-1]).is_root else None
         return None
 
-    def _find_private_key(
-        self, certificate: x509.Certificate, current_ca: IssuingCa
-    ) -> TlsKey | None:
+    def _find_private_key(self, certificate: x509.Certificate, current_ca: IssuingCa) -> TlsKey | None:
         keys = (current_ca.key, *self._load_spare_keys().values())
         return next((key for key in keys if key.public_key() == certificate.public_key()), None)
 
     def _load_spare_keys(self) -> dict[str, TlsKey]:
         """Returns the inactive CA keys (next and previous) from the key store, by entry name."""
         entries = self.replica.keys.store.shared.entries
-        return {
-            name: read_ca_key(pem)
-            for name, pem in entries.items()
-            if name.startswith(SPARE_KEY_PREFIX)
-        }
+        return {name: read_ca_key(pem) for name, pem in entries.items() if name.startswith(SPARE_KEY_PREFIX)}
 
     # Child CAs.
 
     async def _sign_child(self, issuer: Issuer, domain: str) -> ReconcileResult:
         """Signs a child's new or orphaned CA, or re-signs its existing CAs after the local CA's key has changed."""
-        trust, own_trust = (
-            read_domain_trust(self.state, domain),
-            read_domain_trust(self.state, self._domain),
-        )
+        trust, own_trust = (read_domain_trust(self.state, domain), read_domain_trust(self.state, self._domain))
         ca = issuer.current_ca()
         if trust is None or not trust.certificates or self.replica.is_recovering:
             return None
@@ -256,34 +232,21 @@ class RotationReconciler(Reconciler[str]):
         if orphan := orphans.read_orphaned_ca(self.state, domain):
             now = issuer.now()
             successor = await issuer.sign(
-                partial(ca.issue_successor, supersedes=trust.known_cas),
-                orphan.public_key(),
-                trust.certificates[0],
-                now,
+                partial(ca.issue_successor, supersedes=trust.known_cas), orphan.public_key(), trust.certificates[0], now
             )
-            ca_record = orphans.build_adopted_record(
-                trust, orphan, successor, int(now.timestamp() * 1000)
-            )
+            ca_record = orphans.build_adopted_record(trust, orphan, successor, int(now.timestamp() * 1000))
         elif csr := read_pending_csr(self.state, trust):
             template = trust.certificates[0]
             superseded_cas = trust.certificates if trust.is_withdrawn(template) else ()
             successor = await issuer.sign(
-                partial(ca.issue_successor, supersedes=superseded_cas),
-                verify_csr(csr),
-                template,
-                issuer.now(),
+                partial(ca.issue_successor, supersedes=superseded_cas), verify_csr(csr), template, issuer.now()
             )
             ca_record = phases.add_signed_ca(trust, successor)
         elif own_trust is not None and own_trust.rotation.id:
             ca_record.certificates[:] = [
-                to_der(await self._sign_again(issuer, ca, trust, cert))
-                for cert in trust.certificates
+                to_der(await self._sign_again(issuer, ca, trust, cert)) for cert in trust.certificates
             ]
-        return (
-            None
-            if ca_record == trust.fact
-            else partial(self._publish, expected=trust, ca_record=ca_record)
-        )
+        return None if ca_record == trust.fact else partial(self._publish, expected=trust, ca_record=ca_record)
 
     async def _sign_again(
         self, issuer: Issuer, ca: IssuingCa, trust: DomainTrust, certificate: x509.Certificate
@@ -307,22 +270,16 @@ class RotationReconciler(Reconciler[str]):
         )
 
     def _is_revoked_or_withdrawn(self, trust: DomainTrust, certificate: x509.Certificate) -> bool:
-        reference = CertificateRef(
-            self._domain, fingerprint(certificate), f"{certificate.serial_number:x}"
-        )
+        reference = CertificateRef(self._domain, fingerprint(certificate), f"{certificate.serial_number:x}")
         revocation = self.replica.revocations.find([reference], self._domain, "", 0)
         return revocation is not None or trust.is_withdrawn(certificate)
 
-    def _publish(
-        self, proposal: Proposal, expected: DomainTrust, ca_record: CertificateAuthority
-    ) -> None:
+    def _publish(self, proposal: Proposal, expected: DomainTrust, ca_record: CertificateAuthority) -> None:
         """Writes a child's CA record, unless the record has changed since it was read."""
         current_trust = read_domain_trust(proposal, ca_record.domain)
         if current_trust is not None and current_trust.fact == expected.fact:
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
-            write_audit(
-                proposal, audit_record(ca_record, self.principal, "rotation"), domain=self._domain
-            )
+            write_audit(proposal, audit_record(ca_record, self.principal, "rotation"), domain=self._domain)
 
     # Progress reporting.
 
@@ -334,9 +291,7 @@ class RotationReconciler(Reconciler[str]):
         if not self._search.users.is_loaded:
             return SEARCH_INTERVAL_S
         key = report_key(self._domain)
-        trust_records = [
-            trust for trust in trust_on_path(self.state, self._domain) if trust.rotation.id
-        ]
+        trust_records = [trust for trust in trust_on_path(self.state, self._domain) if trust.rotation.id]
         report, previous_report = TrustReport(), key.read(self.state)
         own_ca = None
         with suppress(CaUnavailable):
@@ -346,20 +301,14 @@ class RotationReconciler(Reconciler[str]):
         report.used_ca_keys[:] = alternate_keys.list_used_keys(self.state, self._domain, own_ca)
         for trust in trust_records:
             rotation = trust.rotation
-            progress = report.rotations.add(
-                id=rotation.id, phase=rotation.phase, signed=rotation.signed
-            )
+            progress = report.rotations.add(id=rotation.id, phase=rotation.phase, signed=rotation.signed)
             if not (trust.is_rotating and trust.certificates):
                 continue
             is_local_domain = trust.fact.domain == self._domain
-            stragglers = await self._search.find(
-                trust, is_key_missing=is_local_domain and self._is_key_missing(trust)
-            )
+            stragglers = await self._search.find(trust, is_key_missing=is_local_domain and self._is_key_missing(trust))
             progress.stragglers.CopyFrom(stragglers)
             if is_local_domain and trust.awaits_signature:
-                progress.request = read_pending_csr(self.state, trust) or await self._create_csr(
-                    trust
-                )
+                progress.request = read_pending_csr(self.state, trust) or await self._create_csr(trust)
         pause_s = max(SEARCH_INTERVAL_S, SEARCH_PAUSE_FACTOR * (time.monotonic() - start_s))
         self._next_search_s = time.monotonic() + pause_s
         if report != previous_report:

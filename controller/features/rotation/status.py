@@ -35,9 +35,7 @@ def report_key(domain: str) -> Key[TrustReport]:
     return Key(domain, f"trust-reports/{domain}", TRUST_REPORT)
 
 
-def read_progress(
-    state_view: StateView, domain: str, trust: DomainTrust
-) -> RotationProgress | None:
+def read_progress(state_view: StateView, domain: str, trust: DomainTrust) -> RotationProgress | None:
     """Returns the progress that a domain's controller has reported for the current rotation phase, if any."""
     write, rotation = state_view.winner(report_key(domain)), trust.rotation
     record = get_authority_table(state_view).records.get(domain)
@@ -64,10 +62,7 @@ def read_pending_csr(state_view: StateView, trust: DomainTrust) -> bytes:
         key_hash = public_key_hash(verify_csr(progress.request))
     except CertificateRejected:
         return b""
-    is_new = key_hash not in (
-        *map(compute_certificate_key_hash, trust.certificates),
-        *trust.withdrawn,
-    )
+    is_new = key_hash not in (*map(compute_certificate_key_hash, trust.certificates), *trust.withdrawn)
     return progress.request if is_new else b""
 
 
@@ -111,20 +106,15 @@ def _collect_stragglers(
         yield _single_blocker(
             rotating_domain,
             f"ca:{rotating_domain}",
-            rotation_pb2.STRAGGLER_STATE_WAITING
-            if has_parent
-            else rotation_pb2.STRAGGLER_STATE_MANUAL,
-            "the new CA is not signed yet; if the parent CA is kept offline, run: souverixctl pki "
-            "rotation sign",
+            rotation_pb2.STRAGGLER_STATE_WAITING if has_parent else rotation_pb2.STRAGGLER_STATE_MANUAL,
+            "the new CA is not signed yet; if the parent CA is kept offline, run: souverixctl pki rotation sign",
         )
     for domain in table.list_subtree(rotating_domain):
         record = table.records.get(domain)
         if record is None or not record.controller:
             continue
         name, progress = f"controller:{record.controller}", read_progress(state_view, domain, trust)
-        if progress is not None and (
-            is_reachable(domain) or not progress.stragglers.blocking_count
-        ):
+        if progress is not None and (is_reachable(domain) or not progress.stragglers.blocking_count):
             yield _sanitize_report(table, domain, progress.stragglers)
         elif is_reachable(domain):
             reason = "has not reported on this phase yet"
@@ -136,9 +126,7 @@ def _collect_stragglers(
                 yield _sanitize_report(table, domain, progress.stragglers)
 
 
-def _single_blocker(
-    domain: str, principal: str, state: rotation_pb2.StragglerState, reason: str
-) -> Stragglers:
+def _single_blocker(domain: str, principal: str, state: rotation_pb2.StragglerState, reason: str) -> Stragglers:
     straggler = Straggler(domain=domain, principal=principal, state=state, reason=reason)
     return Stragglers(listed=[straggler], count=1, blocking_count=1)
 
@@ -158,8 +146,5 @@ def _sanitize_report(table: AuthorityTable, domain: str, report: Stragglers) -> 
         for straggler in report.listed[:MAX_LISTED_STRAGGLERS]
     )
     return Stragglers(
-        listed=stragglers,
-        count=report.count,
-        blocking_count=report.blocking_count,
-        offline_count=report.offline_count,
+        listed=stragglers, count=report.count, blocking_count=report.blocking_count, offline_count=report.offline_count
     )

@@ -59,12 +59,7 @@ class PhaseRequirements:
         """Hashes of the CA keys whose issued certificates must be replaced."""
         if self.is_preparing:
             return frozenset()
-        return frozenset(
-            (
-                *map(compute_certificate_key_hash, outgoing_certificates(self.trust)),
-                *self.trust.withdrawn,
-            )
-        )
+        return frozenset((*map(compute_certificate_key_hash, outgoing_certificates(self.trust)), *self.trust.withdrawn))
 
     def is_locked_out(self, issuer_key: bytes) -> bool:
         """Returns whether certificates from `issuer_key` are already rejected, and so cannot delay the rotation."""
@@ -99,9 +94,7 @@ class PhaseRequirements:
         """
         if issuer_key in self.outgoing_keys:
             is_withdrawn = issuer_key in self.trust.withdrawn
-            return (
-                f"has a certificate from {'a withdrawn CA' if is_withdrawn else 'the outgoing CA'}"
-            )
+            return f"has a certificate from {'a withdrawn CA' if is_withdrawn else 'the outgoing CA'}"
         if not self._required_root_id:
             return ""
         if installed_trust is None:
@@ -149,14 +142,9 @@ class StragglerSearch:
         """
         requirements = PhaseRequirements(trust)
         own_stragglers = list(self._check_controller(requirements, is_key_missing))
-        entries = [
-            *self._check_users(requirements),
-            *[entry async for entry in self._check_nodes(requirements)],
-        ]
+        entries = [*self._check_users(requirements), *[entry async for entry in self._check_nodes(requirements)]]
         clients = [entry.straggler for entry in entries]
-        awaited_clients = [
-            entry.straggler for entry in entries if not requirements.is_locked_out(entry.issuer_key)
-        ]
+        awaited_clients = [entry.straggler for entry in entries if not requirements.is_locked_out(entry.issuer_key)]
         offline_count = sum(straggler.state == OFFLINE for straggler in awaited_clients)
         clients.sort(key=lambda straggler: straggler.state != MANUAL)
         return Stragglers(
@@ -166,9 +154,7 @@ class StragglerSearch:
             offline_count=offline_count,
         )
 
-    def _check_controller(
-        self, requirements: PhaseRequirements, is_key_missing: bool
-    ) -> Iterator[Straggler]:
+    def _check_controller(self, requirements: PhaseRequirements, is_key_missing: bool) -> Iterator[Straggler]:
         """Yields this controller if it is not ready for the next rotation step."""
         config, credentials = self._replica.config, self._credentials.current
         issuer_key, installed_trust = (
@@ -176,9 +162,7 @@ class StragglerSearch:
             summarize_installed_trust(credentials),
         )
         state, reason = WAITING, requirements.find_unmet(issuer_key, installed_trust)
-        renews_automatically = self._issuer is not None and not (
-            config.tls and config.tls.is_renewed_externally
-        )
+        renews_automatically = self._issuer is not None and not (config.tls and config.tls.is_renewed_externally)
         if is_key_missing:
             state, reason = MANUAL, "does not have the key of its new CA; roll back the rotation"
         elif issuer_key in requirements.outgoing_keys and not renews_automatically:
@@ -186,11 +170,7 @@ class StragglerSearch:
                 MANUAL,
                 f"{reason}; issue a new certificate for each replica: souverixctl pki issue --replace",
             )
-        elif not (
-            reason
-            or requirements.is_preparing
-            or requirements.active_ca_id in installed_trust.authorities
-        ):
+        elif not (reason or requirements.is_preparing or requirements.active_ca_id in installed_trust.authorities):
             reason = f"its certificate chain does not include the active CA of {requirements.trust.fact.domain} yet"
         if reason:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
@@ -201,19 +181,11 @@ class StragglerSearch:
             installed_trust = user.held if user.HasField("held") else None
             if reason := requirements.find_unmet(user.issuer_key, installed_trust):
                 is_locked_out = requirements.is_locked_out(user.issuer_key)
-                remedy = (
-                    "needs a new certificate"
-                    if is_locked_out
-                    else "must run `souverixctl auth renew`"
-                )
+                remedy = "needs a new certificate" if is_locked_out else "must run `souverixctl auth renew`"
                 straggler = _straggler(self._domain, name, MANUAL, f"{reason}; {remedy}")
                 yield _StragglerEntry(straggler, user.issuer_key)
         accepts_tokens = self._replica.config.listen.user_address
-        if (
-            accepts_tokens
-            and requirements.is_preparing
-            and requirements.trust.rotation.replaces_root
-        ):
+        if accepts_tokens and requirements.is_preparing and requirements.trust.rotation.replaces_root:
             reason = "users who authenticate with OIDC tokens must manually add the new root to their `ca` file"
             yield _StragglerEntry(_straggler(self._domain, "listen.user_address", MANUAL, reason))
 
@@ -223,18 +195,12 @@ class StragglerSearch:
             return
         state = self._state
         for domain in sorted(delivered_domains(state.authority, state.controller)):
-            async for subject in _iterate_cooperatively(
-                sorted(state.iter_subjects(domain, "nodes"))
-            ):
+            async for subject in _iterate_cooperatively(sorted(state.iter_subjects(domain, "nodes"))):
                 chain = TRUST_CHAIN.read(state, domain, subject)
-                if chain is not None and (
-                    straggler := self._check_node(requirements, domain, subject, chain)
-                ):
+                if chain is not None and (straggler := self._check_node(requirements, domain, subject, chain)):
                     yield _StragglerEntry(straggler, chain.issuer_key)
         enrollment_subjects = sorted(state.iter_subjects(self._domain, enrollments.COLLECTION))
-        async for subject in _iterate_cooperatively(
-            enrollment_subjects if requirements.outgoing_keys else ()
-        ):
+        async for subject in _iterate_cooperatively(enrollment_subjects if requirements.outgoing_keys else ()):
             record = ENROLLMENT.read(state, self._domain, subject) or enrollments.Record()
             node = record.tpm.node or subject.partition("/")[2]
             if self._is_stranded(requirements, node, record.certificate):
@@ -267,41 +233,24 @@ class StragglerSearch:
         """Returns whether a lagging node will catch up automatically, and the advice to show to the operator."""
         rotation, is_connected = requirements.trust.rotation, self._links.get(node) is not None
         if not chain.HasField("held"):
-            return (
-                MANUAL,
-                "the agent does not manage its certificate; replace the certificate files manually",
-            )
+            return (MANUAL, "the agent does not manage its certificate; replace the certificate files manually")
         if requirements.is_compromised and rotation.replaces_root:
-            return (
-                MANUAL,
-                "after the switch, run `souverix-node recover --root-fingerprint` on the node",
-            )
+            return (MANUAL, "after the switch, run `souverix-node recover --root-fingerprint` on the node")
         if self._issuer is None and not rotation.replaces_root:
             return MANUAL, "issue a new certificate: souverixctl pki issue --replace"
         compromised_ms = requirements.compromise_time_ms(chain.issuer_key)
-        if compromised_ms is not None and not is_pinned_before(
-            self._state, domain, node, compromised_ms
-        ):
-            return (
-                MANUAL,
-                "its key was pinned after the compromise, so the node must be re-enrolled",
-            )
+        if compromised_ms is not None and not is_pinned_before(self._state, domain, node, compromised_ms):
+            return (MANUAL, "its key was pinned after the compromise, so the node must be re-enrolled")
         if is_connected:
             return WAITING, "the node is connected and will update automatically"
         if not self._replica.config.listen.enrollment_address:
-            return (
-                MANUAL,
-                "the node is offline and cannot catch up unless listen.enrollment_address is set",
-            )
+            return (MANUAL, "the node is offline and cannot catch up unless listen.enrollment_address is set")
         return OFFLINE, "the node will catch up when it reconnects"
 
     def _is_stranded(self, requirements: PhaseRequirements, node: str, der: bytes) -> bool:
         """Returns whether a node has a certificate from an outgoing CA and has never connected."""
         state, subject = self._state, f"nodes/{node}"
-        if any(
-            TRUST_CHAIN.read(state, domain, subject)
-            for domain in get_subject_domains(state, subject)
-        ):
+        if any(TRUST_CHAIN.read(state, domain, subject) for domain in get_subject_domains(state, subject)):
             return False
         if not der or self._issuer is None:
             return False
@@ -309,9 +258,7 @@ class StragglerSearch:
         issuer = find_issuer(certificate, requirements.trust.certificates)
         is_recoverable = utc_now() < certificate.not_valid_after_utc + self._issuer.recovery_window
         return (
-            is_recoverable
-            and issuer is not None
-            and compute_certificate_key_hash(issuer) in requirements.outgoing_keys
+            is_recoverable and issuer is not None and compute_certificate_key_hash(issuer) in requirements.outgoing_keys
         )
 
 

@@ -25,9 +25,7 @@ class CompromisePropagator(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all successor domains when a CA record is created or changed, or may have become verifiable."""
-        if applied.select_keys(CERTIFICATE_AUTHORITY) or has_reached_cutoff(
-            self.state, applied.streams
-        ):
+        if applied.select_keys(CERTIFICATE_AUTHORITY) or has_reached_cutoff(self.state, applied.streams):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -35,17 +33,11 @@ class CompromisePropagator(Reconciler[str]):
         trust = read_domain_trust(self.state, key)
         for move in coordinated_moves(self.state):
             shares_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES
-            if (
-                shares_key
-                and trust
-                and (compromise := self._find_unrecorded_compromise(move, trust))
-            ):
+            if shares_key and trust and (compromise := self._find_unrecorded_compromise(move, trust)):
                 return partial(self._start_rotation, expected=trust, compromise=compromise)
         return None
 
-    def _find_unrecorded_compromise(
-        self, move: DomainMove, successor: DomainTrust
-    ) -> tuple[str, int] | None:
+    def _find_unrecorded_compromise(self, move: DomainMove, successor: DomainTrust) -> tuple[str, int] | None:
         """Returns the rotation ID and time of a compromise that the successor has not recorded yet, if any."""
         for write in self.state.siblings(trust_key(move.source)):
             if not is_before_cutoff(self.state, move, write):
@@ -56,18 +48,10 @@ class CompromisePropagator(Reconciler[str]):
                     return source.rotation.id, withdrawn.compromised_ms
         return None
 
-    def _start_rotation(
-        self, proposal: Proposal, expected: DomainTrust, compromise: tuple[str, int]
-    ) -> None:
+    def _start_rotation(self, proposal: Proposal, expected: DomainTrust, compromise: tuple[str, int]) -> None:
         current_trust = read_domain_trust(proposal, expected.fact.domain)
         if current_trust is not None and current_trust.fact == expected.fact:
             rotation_id, compromised_ms = compromise
-            ca_record = phases.start_ca_rotation(
-                expected, rotation_id, proposal.wall_ms, compromised_ms
-            )
+            ca_record = phases.start_ca_rotation(expected, rotation_id, proposal.wall_ms, compromised_ms)
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
-            write_audit(
-                proposal,
-                audit_record(ca_record, self.principal, "move"),
-                domain=proposal.identity.domain,
-            )
+            write_audit(proposal, audit_record(ca_record, self.principal, "move"), domain=proposal.identity.domain)

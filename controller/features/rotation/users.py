@@ -46,9 +46,7 @@ class UserTracker:
         #: Whether the persisted record has been loaded and is being maintained.
         self.is_loaded = False
 
-    def record_client(
-        self, client: ClientIdentity, installed_trust: InstalledTrust | None = None
-    ) -> None:
+    def record_client(self, client: ClientIdentity, installed_trust: InstalledTrust | None = None) -> None:
         """Records a user's certificate and, if the client reported them, its installed roots and CAs."""
         if client.identity.kind is not Kind.USER or client.domain != self._domain:
             return
@@ -76,9 +74,7 @@ class UserTracker:
         """Loads the persisted record, then saves it after every change until cancelled."""
         log = self._replica.log
         with contextlib.suppress(DecodeError):
-            for name, user in KnownUsers.FromString(
-                await log.get_record(RECORD_NAME)
-            ).users.items():
+            for name, user in KnownUsers.FromString(await log.get_record(RECORD_NAME)).users.items():
                 recent_entry = self._users.pop(name, None)
                 self._users[name] = user
                 if recent_entry is not None:
@@ -102,16 +98,11 @@ class UserTracker:
         if existing_user is not None:
             if existing_user.issue_time.seconds > user.issue_time.seconds:
                 return
-            is_same = (existing_user.issue_time, existing_user.issuer_key) == (
-                user.issue_time,
-                user.issuer_key,
-            )
+            is_same = (existing_user.issue_time, existing_user.issuer_key) == (user.issue_time, user.issuer_key)
             if is_same and not user.HasField("held"):
                 return
         elif len(self._users) >= MAX_USERS:
-            first_to_expire = min(
-                self._users, key=lambda principal: self._users[principal].expire_time.seconds
-            )
+            first_to_expire = min(self._users, key=lambda principal: self._users[principal].expire_time.seconds)
             del self._users[first_to_expire]
             self._last_seen.pop(first_to_expire, None)
         if user != existing_user:

@@ -10,11 +10,7 @@ from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet import recovery
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.secret_history import SecretScan
-from controller.fleet.secret_keys import (
-    compute_revocation_digest,
-    get_current_secret_key,
-    get_key_holder_domain,
-)
+from controller.fleet.secret_keys import compute_revocation_digest, get_current_secret_key, get_key_holder_domain
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
@@ -53,8 +49,7 @@ class SecretService(ServicePart):
         # been revoked or retired.
         if not state.authority.is_within(domain, self._replica.config.controller.domain):
             raise DomainOutOfScope(
-                f"domain {domain} is upstream of this controller; request its encryption key from "
-                f"{controller}",
+                f"domain {domain} is upstream of this controller; request its encryption key from {controller}",
                 domain=domain,
             )
         recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
@@ -86,9 +81,7 @@ class SecretService(ServicePart):
             for secret in batch
             if (secret.exposed if request.exposed else request.readable_by or not secret.removed)
         }
-        readable_domains = (
-            self._find_domains_readable_by(request.readable_by) if request.readable_by else None
-        )
+        readable_domains = self._find_domains_readable_by(request.readable_by) if request.readable_by else None
         is_lost = cache(self._keys.is_lost)
         has_private_key = cache(lambda name: self._keys.find_private_key(name) is not None)
 
@@ -117,12 +110,7 @@ class SecretService(ServicePart):
         reader_domain = reader if reader in tree.records else tree.find_domain_served_by(reader)
         return {
             domain
-            for subdomain in (
-                tree.list_subtree(reader_domain) if reader_domain in tree.records else ()
-            )
+            for subdomain in (tree.list_subtree(reader_domain) if reader_domain in tree.records else ())
             if (controller := tree.records[subdomain].controller)
-            for domain in (
-                *(tree.get_path(subdomain) or ()),
-                *tree.find_domains_represented_by(controller),
-            )
+            for domain in (*(tree.get_path(subdomain) or ()), *tree.find_domains_represented_by(controller))
         }

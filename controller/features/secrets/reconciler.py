@@ -67,8 +67,7 @@ class SecretKeyReconciler(Reconciler[str]):
         """Queues all domains in a subtree, if secret encryption keys are needed."""
         tree = self.state.authority
         published_keys = (
-            self.state.siblings(published_key(ancestor))
-            for ancestor in tree.get_path(self._domain) or ()
+            self.state.siblings(published_key(ancestor)) for ancestor in tree.get_path(self._domain) or ()
         )
         # A revoked or moved controller replaces its seed immediately, so that the next backup includes the new seed.
         if self._is_requested or self._keys.is_seed_outdated or any(published_keys):
@@ -85,11 +84,7 @@ class SecretKeyReconciler(Reconciler[str]):
         tree = self.state.authority
         if key in tree.find_domains_represented_by(self.controller_id):
             return await self._publish(key)
-        return (
-            self._wrap_next_key(key)
-            if key in tree.records and tree.records[key].controller
-            else None
-        )
+        return self._wrap_next_key(key) if key in tree.records and tree.records[key].controller else None
 
     async def _publish(self, domain: str) -> ReconcileResult:
         """Publishes a domain's public encryption key if the key or its CA chain has changed."""
@@ -102,24 +97,15 @@ class SecretKeyReconciler(Reconciler[str]):
         )
         if replica.credentials is not None:
             message = build_domain_key_message(new_key)
-            new_key.key.CopyFrom(
-                endorse_key(new_key.key.public_key, message, replica.credentials.current)
-            )
-        if (
-            new_key.name == old_key.name
-            and new_key.key.certificates[1:] == old_key.key.certificates[1:]
-        ):
+            new_key.key.CopyFrom(endorse_key(new_key.key.public_key, message, replica.credentials.current))
+        if new_key.name == old_key.name and new_key.key.certificates[1:] == old_key.key.certificates[1:]:
             return RECHECK_S
-        previous_names = [
-            name for name in get_key_names(self.state, domain) if name != new_key.name
-        ]
+        previous_names = [name for name in get_key_names(self.state, domain) if name != new_key.name]
         unexposed_names = find_unexposed_key_names(self.state, domain) or set()
         previous_names.sort(key=lambda name: name in unexposed_names)
         new_key.earlier_names.extend(previous_names[-MAX_EARLIER_KEYS:])
         new_key.unexposed_name_count = len(unexposed_names.intersection(new_key.earlier_names))
-        return partial(
-            self._write, "secret_key.published", published_key(domain), new_key.name, new_key
-        )
+        return partial(self._write, "secret_key.published", published_key(domain), new_key.name, new_key)
 
     def _wrap_next_key(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller does not have yet.
@@ -129,40 +115,25 @@ class SecretKeyReconciler(Reconciler[str]):
         tree, recipient = self.state.authority, get_current_secret_key(self.state, domain)
         if recipient is None:
             return None
-        path, own_domains = (
-            tree.get_path(domain) or (),
-            tree.find_domains_represented_by(self.controller_id),
-        )
+        path, own_domains = (tree.get_path(domain) or (), tree.find_domains_represented_by(self.controller_id))
         for name in (
-            name
-            for ancestor in path
-            if ancestor in own_domains
-            for name in get_key_names(self.state, ancestor)
+            name for ancestor in path if ancestor in own_domains for name in get_key_names(self.state, ancestor)
         ):
             record_key = wrapped_key(domain, name)
             existing_record = record_key.read(self.state)
-            if (
-                existing_record is not None
-                and existing_record.controller_key == recipient.controller_key
-            ):
+            if existing_record is not None and existing_record.controller_key == recipient.controller_key:
                 continue
             if (key := self._keys.find_private_key(name)) is not None:
                 if self.replica.credentials is not None:
-                    check_domain_key(
-                        recipient, domain, path, self.replica.credentials.current.roots
-                    )
+                    check_domain_key(recipient, domain, path, self.replica.credentials.current.roots)
                 body = wrap_key(name, key, recipient.controller_key)
                 return partial(self._write, "secret_key.wrapped", record_key, name, body)
         return None
 
-    def _write(
-        self, action: str, record_key: Key, name: str, body: Any, proposal: Proposal
-    ) -> None:
+    def _write(self, action: str, record_key: Key, name: str, body: Any, proposal: Proposal) -> None:
         if self.replica.is_recovering or must_resume(self.state, self._domain):
             return  # Recovery mode has started since `reconcile`, or is about to resume.
         if record_key.domain in self.state.authority.records:
             proposal.write(*record_key, body, principal=self.principal)
-            record = AuditRecord(
-                action=action, resource=f"domains/{record_key.domain}", details={"key": name}
-            )
+            record = AuditRecord(action=action, resource=f"domains/{record_key.domain}", details={"key": name})
             self.audit(proposal, self._domain, record)

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from controller.features.supply.api import SupplyQueries
-from controller.features.supply.artifacts import (
-    ArtifactMethods,
-    DocumentUploads,
-    SupplyPolicyMethods,
-)
+from controller.features.supply.artifacts import ArtifactMethods, DocumentUploads, SupplyPolicyMethods
 from controller.features.supply.content_owners import ContentOwners
 from controller.features.supply.content_tracker import ContentTracker
 from controller.features.supply.image_chain import ImageChainVerifier
@@ -40,7 +36,4 @@ def install(host: Host) -> None:
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
         DocumentUploads(replica, blobs, tracker.recheck),
     )
-    host.serve(
-        payload_pb2,
-        PayloadMethods(replica, host.payloads, host.payload_rights, blobs, tracker.recheck),
-    )
+    host.serve(payload_pb2, PayloadMethods(replica, host.payloads, host.payload_rights, blobs, tracker.recheck))

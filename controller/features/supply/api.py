@@ -34,14 +34,12 @@ class SupplyQueries(ServicePart):
         """Lists the nodes that have an unverified or unmeasured component."""
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
-        state_view, freshness, columns, is_selected = await select_nodes(
-            self._replica, request, domains
-        )
+        state_view, freshness, columns, is_selected = await select_nodes(self._replica, request, domains)
         supply_policy = AdmissionPolicy(state_view, freshness.now_ms)
         findings, finding_indices = _evaluate_rows(columns, supply_policy, is_selected)
-        verdicts = np.array(
-            [finding.verdict for finding in findings] or [COMPONENT_VERDICT_UNSPECIFIED]
-        )[finding_indices]
+        verdicts = np.array([finding.verdict for finding in findings] or [COMPONENT_VERDICT_UNSPECIFIED])[
+            finding_indices
+        ]
         counts = np.bincount(verdicts[is_selected], minlength=max(WORST_FIRST) + 1).tolist()
         reply = artifact_pb2.ListUnverifiedNodesResponse(
             node_count=sum(counts),
@@ -74,9 +72,7 @@ def _evaluate_rows(
     finding_indices[is_selected] = inverse
     pairs = (divmod(code, len(installed_values)) for code in combinations.tolist())
     return [
-        _describe_worst_component(
-            supply_policy, domains[domain_code], installed_values[installed_code]
-        )
+        _describe_worst_component(supply_policy, domains[domain_code], installed_values[installed_code])
         for domain_code, installed_code in pairs
     ], finding_indices
 
@@ -87,9 +83,7 @@ def _describe_worst_component(
     """Describes the first component with the worst verdict, or returns an empty message if there are no components."""
     if not components:
         return artifact_pb2.UnverifiedNode()
-    verdicts = (
-        (component, *verify_component(supply_policy, domain, component)) for component in components
-    )
+    verdicts = ((component, *verify_component(supply_policy, domain, component)) for component in components)
     worst_component, verdict, reason = min(verdicts, key=lambda entry: WORST_FIRST.index(entry[1]))
     coverage = supply_policy.coverage(domain, worst_component.version, worst_component.component)
     return artifact_pb2.UnverifiedNode(

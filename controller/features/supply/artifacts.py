@@ -14,12 +14,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
-from controller.features.supply.fields import (
-    check_artifact_spec,
-    check_envelope,
-    check_envelopes,
-    check_supply_policy,
-)
+from controller.features.supply.fields import check_artifact_spec, check_envelope, check_envelopes, check_supply_policy
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
 from controller.features.supply.uploads import audit_upload, record_owner, resolve_upload_owner
 from controller.features.supply.verifier import ArtifactVerifier
@@ -63,9 +58,7 @@ _Parsed = TypeVar("_Parsed")
 class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     """Implements the artifact RPCs. Every write triggers verification."""
 
-    kind = ResourceKind(
-        artifact_pb2.Artifact, "artifacts", ARTIFACT, (ARTIFACT_VERDICT, ARTIFACT_CONTENT)
-    )
+    kind = ResourceKind(artifact_pb2.Artifact, "artifacts", ARTIFACT, (ARTIFACT_VERDICT, ARTIFACT_CONTENT))
     check = staticmethod(check_artifact_spec)
 
     def __init__(self, replica: Replica, verifier: ArtifactVerifier, owners: OwnerIndex) -> None:
@@ -75,9 +68,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         self._index = ReleaseIndex(replica.state)
         self._index_key: tuple[StateView, int] | None = None
 
-    def fill_computed_fields(
-        self, resource: artifact_pb2.Artifact, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: artifact_pb2.Artifact, state_view: StateView, subject: str) -> None:
         """Sets the artifact's verdict, missing content and `held_back` reason."""
         domain, spec = resource.domain, resource.spec
         claim = VersionClaim(domain, spec.component, spec.version, spec.digest)
@@ -93,10 +84,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         if state_view is not self._state:
             return ReleaseIndex(state_view)
         if self._index_key != (state_view, self._state.next_offset):
-            self._index_key, self._index = (
-                (state_view, self._state.next_offset),
-                ReleaseIndex(state_view),
-            )
+            self._index_key, self._index = ((state_view, self._state.next_offset), ReleaseIndex(state_view))
         return self._index
 
     def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:
@@ -109,9 +97,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates and verifies an artifact."""
-        await self._grant_to_domain(
-            request, caller, request.domain, get_referenced_digests(request.spec)
-        )
+        await self._grant_to_domain(request, caller, request.domain, get_referenced_digests(request.spec))
         return await self._add_verdict(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
@@ -121,9 +107,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         if existing_spec is not None:
             # Grant only the new digests. A less privileged user may have added the existing digests, and an unrelated
             # edit must not give that user access to their content.
-            new_digests = get_referenced_digests(request.artifact.spec) - get_referenced_digests(
-                existing_spec
-            )
+            new_digests = get_referenced_digests(request.artifact.spec) - get_referenced_digests(existing_spec)
             await self._grant_to_domain(request, caller, domain, new_digests)
         return await self._add_verdict(await super().update(request, caller))
 
@@ -157,25 +141,16 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
                 check_domain(state, trust_domain)
             if not state.authority.is_within(trust_domain, domain):
                 raise InvalidWrite(
-                    f"the artifact is not available in domain {trust_domain}, which is not a "
-                    f"descendant of {domain}",
+                    f"the artifact is not available in domain {trust_domain}, which is not a descendant of {domain}",
                     field="for_domain",
                 )
         verdict = await self._verifier.compute_verdict(
-            domain,
-            artifact.spec,
-            wall_clock_ms(),
-            trust_domain,
-            self.kind.parse_name(artifact.name)[1],
+            domain, artifact.spec, wall_clock_ms(), trust_domain, self.kind.parse_name(artifact.name)[1]
         )
         artifact_verdict = artifact.verdict if artifact.HasField("verdict") else None
-        return artifact_pb2.VerifyArtifactResponse(
-            verdict=verdict, recorded_verdict=artifact_verdict
-        )
+        return artifact_pb2.VerifyArtifactResponse(verdict=verdict, recorded_verdict=artifact_verdict)
 
-    async def _grant_to_domain(
-        self, request: Any, caller: Caller, domain: str, digests: set[str]
-    ) -> None:
+    async def _grant_to_domain(self, request: Any, caller: Caller, domain: str, digests: set[str]) -> None:
         """Grants a descendant domain access to content, if the caller is an operator of this controller's domain.
 
         Must run before the write, because nodes and the verifier react to the write immediately. Raises `ServiceError`.
@@ -193,9 +168,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
             return reply
         domain, subject = self.kind.parse_name(artifact.name)
         if not reply.receipt.domain:  # This was a dry run.
-            verdict = await self._verifier.compute_verdict(
-                domain, artifact.spec, wall_clock_ms(), subject=subject
-            )
+            verdict = await self._verifier.compute_verdict(domain, artifact.spec, wall_clock_ms(), subject=subject)
             artifact.verdict.CopyFrom(verdict)
             return reply
         await self._verifier.verify_now(domain, subject)
@@ -217,9 +190,7 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
         if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
             new.pin_successions.extend(old.pin_successions)
 
-    def fill_computed_fields(
-        self, resource: artifact_pb2.SupplyPolicy, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: artifact_pb2.SupplyPolicy, state_view: StateView, subject: str) -> None:
         """Sets the domain's effective policy and its trust digest."""
         resource.effective.CopyFrom(effective_policy(state_view, resource.domain))
         resource.trust_digest = trust_digest(resource.effective)
@@ -228,17 +199,13 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
 class DocumentUploads(ServicePart):
     """Receives uploads of SBOMs and large envelopes, stores them, and calls `on_change` with their digests."""
 
-    def __init__(
-        self, replica: Replica, blobs: BlobStore, on_change: Callable[[str], None]
-    ) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, on_change: Callable[[str], None]) -> None:
         super().__init__(replica)
         self._blobs = blobs
         self._on_change = on_change
         self._in_progress = 0
 
-    async def upload_sbom(
-        self, requests: AsyncIterator[Any], caller: Caller
-    ) -> artifact_pb2.UploadSbomResponse:
+    async def upload_sbom(self, requests: AsyncIterator[Any], caller: Caller) -> artifact_pb2.UploadSbomResponse:
         """Stores an SBOM. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
         async with self._upload_slot():
             content, owner = await self._receive(requests, caller, "SBOM", MAX_SBOM_BYTES)
@@ -258,12 +225,8 @@ class DocumentUploads(ServicePart):
     ) -> artifact_pb2.UploadEnvelopeResponse:
         """Stores an envelope. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
         async with self._upload_slot():
-            content, owner = await self._receive(
-                requests, caller, "envelope", MAX_ATTESTATION_BYTES
-            )
-            await _parse_in_thread(
-                "envelope", partial(read_envelope, content, MAX_ATTESTATION_BYTES)
-            )
+            content, owner = await self._receive(requests, caller, "envelope", MAX_ATTESTATION_BYTES)
+            await _parse_in_thread("envelope", partial(read_envelope, content, MAX_ATTESTATION_BYTES))
             blob = await self._store(content, owner, "envelope", "application/json")
             request = artifact_pb2.UploadEnvelopeRequest()
             await audit_upload(self._replica, caller, request, owner, f"blobs/{blob.digest}")
@@ -300,14 +263,11 @@ class DocumentUploads(ServicePart):
             owner = owner or self._authorize_upload(request, caller, document_kind)
             if len(request.data) > MAX_CHUNK_BYTES:
                 raise InvalidWrite(
-                    f"chunk size of {len(request.data)} bytes exceeds the limit of {MAX_CHUNK_BYTES}",
-                    field="data",
+                    f"chunk size of {len(request.data)} bytes exceeds the limit of {MAX_CHUNK_BYTES}", field="data"
                 )
             document += request.data
             if len(document) > max_bytes:
-                raise InvalidWrite(
-                    f"the {document_kind} is larger than {max_bytes} bytes", field="data"
-                )
+                raise InvalidWrite(f"the {document_kind} is larger than {max_bytes} bytes", field="data")
         return bytes(document), owner
 
     def _authorize_upload(self, request: Any, caller: Caller, document_kind: str) -> str:
@@ -324,25 +284,13 @@ class DocumentUploads(ServicePart):
         authorizer = self._replica.authorizer
         if not (is_needed and authorizer.allows(Role.OPERATOR, caller, domain)):
             action = f"storing an {document_kind} on a controller other than the domain's master-of-record"
-            authorizer.require(
-                Role.OPERATOR,
-                f"{method_for_request(request)} for {action}",
-                caller,
-                self._own_domain,
-            )
+            authorizer.require(Role.OPERATOR, f"{method_for_request(request)} for {action}", caller, self._own_domain)
         return resolve_upload_owner(self._replica, domain)
 
-    async def _store(
-        self, content: bytes, owner: str, name: str, media_type: str
-    ) -> observation_pb2.BlobRef:
-        chunks = [
-            content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
-        ]
+    async def _store(self, content: bytes, owner: str, name: str, media_type: str) -> observation_pb2.BlobRef:
+        chunks = [content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)]
         reference = observation_pb2.BlobRef(
-            name=name,
-            media_type=media_type,
-            digest=sha256_digest(content),
-            size_bytes=len(content),
+            name=name, media_type=media_type, digest=sha256_digest(content), size_bytes=len(content)
         )
         for chunk in chunks:
             digest = sha256_digest(chunk)
@@ -351,9 +299,7 @@ class DocumentUploads(ServicePart):
             try:
                 await self._blobs.put(digest, chunk)
             except StoreFull as error:
-                raise ServiceError(
-                    grpc.StatusCode.RESOURCE_EXHAUSTED, "BLOB_STORE_FULL", str(error)
-                ) from error
+                raise ServiceError(grpc.StatusCode.RESOURCE_EXHAUSTED, "BLOB_STORE_FULL", str(error)) from error
         await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
         self._on_change(reference.digest)
         await self._blobs.additions.wait_until_replicated()
@@ -365,14 +311,10 @@ async def _parse_in_thread(document_kind: str, parse: Callable[[], _Parsed]) -> 
     try:
         return await asyncio.to_thread(parse)
     except BadDocument as error:
-        raise InvalidWrite(
-            f"invalid {document_kind}: {error}", field="data", document_reason=error.reason
-        ) from error
+        raise InvalidWrite(f"invalid {document_kind}: {error}", field="data", document_reason=error.reason) from error
 
 
-def _attach(
-    spec: artifact_pb2.ArtifactSpec, envelope: artifact_pb2.SignedEnvelope, name: str
-) -> None:
+def _attach(spec: artifact_pb2.ArtifactSpec, envelope: artifact_pb2.SignedEnvelope, name: str) -> None:
     """Adds an envelope, or replaces the certificates of an existing one. Raises `AlreadyExists` if nothing changes."""
     identity = (envelope.document, envelope.blob.digest)
     signed_envelope = next(
@@ -389,7 +331,6 @@ def _attach(
         signed_envelope.CopyFrom(envelope)
     else:
         raise AlreadyExists(
-            f"this envelope is already attached to {name}; it can be attached again only with "
-            "different certificates",
+            f"this envelope is already attached to {name}; it can be attached again only with different certificates",
             subject=name,
         )

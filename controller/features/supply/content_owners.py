@@ -38,11 +38,7 @@ class ContentOwners:
                 event = write.event()
                 old_domain = event.moved_from.domain
                 mover_domain = table.find_domain_served_by(write.origin.controller)
-                if (
-                    old_domain
-                    and mover_domain is not None
-                    and table.is_within(old_domain, mover_domain)
-                ):
+                if old_domain and mover_domain is not None and table.is_within(old_domain, mover_domain):
                     claims = (
                         ContentClaim(old_domain, digest)
                         for blob in event.inventory.blobs

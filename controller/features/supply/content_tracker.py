@@ -29,11 +29,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
     """Tracks the artifacts of this controller's subtree. A key is an artifact's domain and subject."""
 
     def __init__(
-        self,
-        replica: Replica,
-        payloads: ReplicatedPayloads,
-        payload_authorizer: PayloadAuthorizer,
-        blobs: BlobStore,
+        self, replica: Replica, payloads: ReplicatedPayloads, payload_authorizer: PayloadAuthorizer, blobs: BlobStore
     ) -> None:
         super().__init__(replica)
         self._domain = replica.config.controller.domain
@@ -64,9 +60,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             return None
         record_key = Key(*key, ARTIFACT_CONTENT)
         local_writes = tuple(
-            write
-            for write in state.siblings(record_key)
-            if write.origin.controller == self.controller_id
+            write for write in state.siblings(record_key) if write.origin.controller == self.controller_id
         )
         records = [write.body() for write in local_writes] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
@@ -76,15 +70,11 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
         stored_digests = await self._find_stored_digests(domain, spec, expected_digests)
         missing_digests = {
-            digest
-            for digest in expected_digests - stored_digests
-            if not await self._payloads.is_deleted(digest)
+            digest for digest in expected_digests - stored_digests if not await self._payloads.is_deleted(digest)
         }
         if is_copying and missing_digests - was_missing:
             return RECHECK_INTERVAL_S  # Another replica may have the content.
-        record = ArtifactContent(
-            stored_digests=sorted(stored_digests), missing_digests=sorted(missing_digests)
-        )
+        record = ArtifactContent(stored_digests=sorted(stored_digests), missing_digests=sorted(missing_digests))
         if records != [record]:
             return partial(self._write, record_key, record, local_writes)
         return RECHECK_INTERVAL_S if missing_digests else None
@@ -96,9 +86,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         tree = self.state.authority
         return domain in tree.records and tree.is_within(domain, self._domain)
 
-    async def _find_stored_digests(
-        self, domain: str, spec: ArtifactSpec, expected_digests: set[str]
-    ) -> set[str]:
+    async def _find_stored_digests(self, domain: str, spec: ArtifactSpec, expected_digests: set[str]) -> set[str]:
         """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""
         blobs = {blob.digest: blob for blob in get_referenced_blobs(spec)}
         reader_domains = self.state.authority.list_subtree(domain)
@@ -107,9 +95,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             if digest in blobs:
                 # Only the master-of-record needs blobs, for verification. Other controllers merely cache them.
                 is_tracked = self.has_authority(domain) or digest in expected_digests
-                is_stored = is_tracked and not await self._blobs.missing(
-                    chunk_digests(blobs[digest])
-                )
+                is_stored = is_tracked and not await self._blobs.missing(chunk_digests(blobs[digest]))
             else:
                 is_stored = (await self._payloads.stat(digest)).uploaded
             # The domain can read the record, which must not reveal the uploads of other domains.
@@ -118,13 +104,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         return stored_digests
 
     def _write(
-        self,
-        key: Key[ArtifactContent],
-        record: ArtifactContent,
-        replaced_writes: Siblings,
-        proposal: Proposal,
+        self, key: Key[ArtifactContent], record: ArtifactContent, replaced_writes: Siblings, proposal: Proposal
     ) -> None:
         if self._is_writable(key.domain):
-            proposal.write(
-                *key, record, principal=self.principal, context=context_after(replaced_writes)
-            )
+            proposal.write(*key, record, principal=self.principal, context=context_after(replaced_writes))

@@ -9,9 +9,7 @@ from typing import NamedTuple
 from controller.fleet.supply.platforms import format_platform, release_contents, select_sbom
 from controller.fleet.supply.trust import Signer, SupplyTrust
 from controller.fleet.supply.verification import SummaryKey
-from souverix.trust.evidence.envelopes import (
-    Statement,
-)
+from souverix.trust.evidence.envelopes import Statement
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 
@@ -61,9 +59,7 @@ class ArtifactEvaluation:
             message: The explanation shown to users.
             signer: The signer's name, if known.
         """
-        self.findings.append(
-            artifact_pb2.Finding(evidence=evidence, reason=reason, message=message, signer=signer)
-        )
+        self.findings.append(artifact_pb2.Finding(evidence=evidence, reason=reason, message=message, signer=signer))
 
     def accept(
         self,
@@ -99,14 +95,8 @@ class ArtifactEvaluation:
         self.expiry_times_ms.extend(time_ms for time_ms in expiry_times_ms if time_ms is not None)
 
     def _add_proof(self, position: int, subject: EvidenceSubject, proof: EvidenceProof) -> None:
-        requirements, previous_proof = (
-            proof.requirements,
-            self.proofs.get(position, EvidenceProof()),
-        )
-        if (
-            not proof.is_summary
-            and self.platform_sbom(release_contents(self.spec)[position]) != subject.sbom
-        ):
+        requirements, previous_proof = (proof.requirements, self.proofs.get(position, EvidenceProof()))
+        if not proof.is_summary and self.platform_sbom(release_contents(self.spec)[position]) != subject.sbom:
             requirements -= {artifact_pb2.REQUIREMENT_SBOM}
         level = max(previous_proof.level, proof.level)
         self.proofs[position] = EvidenceProof(previous_proof.requirements | requirements, level)
@@ -120,9 +110,7 @@ class ArtifactEvaluation:
         if self.digest in statement.subjects:
             return [self.whole_release]
         return [
-            EvidenceSubject(
-                [position], self.platform_sbom(content), format_platform(content.platform)
-            )
+            EvidenceSubject([position], self.platform_sbom(content), format_platform(content.platform))
             for position, content in enumerate(self.spec.platforms)
             if content.digest.partition(":")[2] in statement.subjects
         ]
@@ -132,9 +120,7 @@ class ArtifactEvaluation:
         """The subject that represents the whole release."""
         contents = release_contents(self.spec)
         is_single = contents[0].digest == self.spec.digest
-        return EvidenceSubject(
-            range(len(contents)), self.platform_sbom(contents[0]) if is_single else self.spec.sbom
-        )
+        return EvidenceSubject(range(len(contents)), self.platform_sbom(contents[0]) if is_single else self.spec.sbom)
 
     @property
     def digest(self) -> str:
@@ -144,8 +130,4 @@ class ArtifactEvaluation:
     @property
     def usable_signers(self) -> list[Signer]:
         """The signers that are currently trusted for the artifact's component."""
-        return [
-            signer
-            for signer in self.trust.signers
-            if signer.is_trusted_for(self.spec.component, self.now_ms)
-        ]
+        return [signer for signer in self.trust.signers if signer.is_trusted_for(self.spec.component, self.now_ms)]

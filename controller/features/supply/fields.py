@@ -11,11 +11,7 @@ from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.content_access import get_referenced_blobs
-from controller.fleet.supply.platforms import (
-    build_platform_list,
-    format_platform,
-    get_required_payloads,
-)
+from controller.fleet.supply.platforms import build_platform_list, format_platform, get_required_payloads
 from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest
@@ -24,19 +20,9 @@ from souverix.payloads.platforms import oci_architecture
 from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument
-from souverix.trust.evidence.envelopes import (
-    MAX_ATTESTATION_BYTES,
-    MAX_ENVELOPE_BYTES,
-    read_envelope,
-)
+from souverix.trust.evidence.envelopes import MAX_ATTESTATION_BYTES, MAX_ENVELOPE_BYTES, read_envelope
 from souverix.trust.evidence.pins import MAX_SUCCESSIONS, read_succession
-from souverix.v1 import (
-    artifact_pb2,
-    attestation_pb2,
-    observation_pb2,
-    release_pb2,
-    supply_chain_pb2,
-)
+from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, release_pb2, supply_chain_pb2
 
 #: Maximum number of envelopes per artifact: signatures and summaries, and provenance and SBOM for each platform.
 MAX_ENVELOPES: Final = 64
@@ -91,8 +77,7 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     if spec.purl and read_purl(spec.purl) is None:
         raise InvalidField(
             "spec.purl",
-            f"{spec.purl[:80]!r} is not a valid package URL; expected a value such as "
-            "pkg:deb/debian/openssl@3.0.11-1",
+            f"{spec.purl[:80]!r} is not a valid package URL; expected a value such as pkg:deb/debian/openssl@3.0.11-1",
         )
     if spec.HasField("sbom"):
         _check_sbom(spec.sbom, "spec.sbom")
@@ -102,9 +87,7 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     if spec.HasField("payload_signature"):
         signature = spec.payload_signature
         if not 1 <= len(signature.signature) <= MAX_SIGNATURE_BYTES:
-            raise InvalidField(
-                "spec.payload_signature.signature", f"must be 1 to {MAX_SIGNATURE_BYTES} bytes long"
-            )
+            raise InvalidField("spec.payload_signature.signature", f"must be 1 to {MAX_SIGNATURE_BYTES} bytes long")
         _check_chain(signature, "spec.payload_signature")
     if spec.HasField("measurements"):
         _check_measurements(spec.measurements)
@@ -132,28 +115,18 @@ def _check_platforms(spec: artifact_pb2.ArtifactSpec) -> None:
 
 def _check_platform_content(content: release_pb2.PlatformContent, field: str) -> None:
     architecture, model = content.platform.architecture, content.platform.hardware_model
-    if (
-        not _ARCHITECTURE_PATTERN.fullmatch(architecture)
-        or oci_architecture(architecture) != architecture
-    ):
-        raise InvalidField(
-            f"{field}.platform.architecture",
-            "must be an OCI architecture name, such as amd64 or arm64",
-        )
+    if not _ARCHITECTURE_PATTERN.fullmatch(architecture) or oci_architecture(architecture) != architecture:
+        raise InvalidField(f"{field}.platform.architecture", "must be an OCI architecture name, such as amd64 or arm64")
     check_text(model, f"{field}.platform.hardware_model", MAX_WORD_BYTES)
     if not model.isprintable():
-        raise InvalidField(
-            f"{field}.platform.hardware_model", "must be a single line of printable characters"
-        )
+        raise InvalidField(f"{field}.platform.hardware_model", "must be a single line of printable characters")
     check_digest(content.digest, f"{field}.digest")
     if len(content.payloads) > MAX_PAYLOADS:
         raise InvalidField(f"{field}.payloads", f"must have at most {MAX_PAYLOADS} payloads")
     for index, payload in enumerate(content.payloads):
         check_digest(payload.digest, f"{field}.payloads[{index}].digest")
     is_image = bool(content.image_id or content.payloads)
-    if is_image and not {content.digest, content.image_id} <= {
-        payload.digest for payload in content.payloads
-    }:
+    if is_image and not {content.digest, content.image_id} <= {payload.digest for payload in content.payloads}:
         raise InvalidField(f"{field}.payloads", "must include the image manifest and configuration")
 
 
@@ -161,9 +134,7 @@ def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
     """Validates an artifact's envelopes, including their number and total size. Raises `InvalidWrite`."""
     if len(spec.envelopes) > MAX_ENVELOPES:
         raise InvalidField("spec.envelopes", f"must have at most {MAX_ENVELOPES} envelopes")
-    size = (
-        sum(envelope.ByteSize() for envelope in spec.envelopes) + spec.payload_signature.ByteSize()
-    )
+    size = sum(envelope.ByteSize() for envelope in spec.envelopes) + spec.payload_signature.ByteSize()
     if size > MAX_EVIDENCE_BYTES:
         raise InvalidWrite(
             f"the envelopes and signature total {size} bytes, which exceeds the limit of "
@@ -172,9 +143,7 @@ def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
         )
     size = sum(blob.size_bytes for blob in get_referenced_blobs(spec))
     if size > MAX_BLOBS_BYTES:
-        raise InvalidField(
-            "spec", f"references {size} bytes of blobs; at most {MAX_BLOBS_BYTES} are allowed"
-        )
+        raise InvalidField("spec", f"references {size} bytes of blobs; at most {MAX_BLOBS_BYTES} are allowed")
     for index, envelope in enumerate(spec.envelopes):
         check_envelope(envelope, f"spec.envelopes[{index}]")
 
@@ -195,9 +164,7 @@ def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
         read_envelope(envelope.document)
     except BadDocument as error:
         raise InvalidField(
-            f"{field}.document",
-            f"is not a valid JSON DSSE envelope: {error}",
-            document_reason=error.reason,
+            f"{field}.document", f"is not a valid JSON DSSE envelope: {error}", document_reason=error.reason
         ) from error
 
 
@@ -207,9 +174,7 @@ def _check_envelope_blob(envelope: artifact_pb2.SignedEnvelope, field: str) -> N
         raise InvalidField(field, "must set either document or blob, not both")
     check_digest(blob.digest, f"{field}.blob.digest")
     if not 0 < blob.size_bytes <= MAX_ATTESTATION_BYTES:
-        raise InvalidField(
-            f"{field}.blob.size_bytes", f"must be between 1 and {MAX_ATTESTATION_BYTES}"
-        )
+        raise InvalidField(f"{field}.blob.size_bytes", f"must be between 1 and {MAX_ATTESTATION_BYTES}")
     for index, chunk in enumerate(blob.chunks):
         check_digest(chunk.digest, f"{field}.blob.chunks[{index}].digest")
 
@@ -225,9 +190,7 @@ def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
     if spec.min_slsa_build_level > MAX_BUILD_LEVEL:
         raise InvalidField("spec.min_slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
     if spec.severity_limit == supply_chain_pb2.VULNERABILITY_SEVERITY_UNKNOWN:
-        raise InvalidField(
-            "spec.severity_limit", "must be unset or a specific severity, such as HIGH"
-        )
+        raise InvalidField("spec.severity_limit", "must be unset or a specific severity, such as HIGH")
     if len(spec.signers) > MAX_SIGNERS:
         raise InvalidField("spec.signers", f"must have at most {MAX_SIGNERS} signers")
     names = [signer.name for signer in spec.signers]
@@ -254,9 +217,7 @@ def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
     for list_name in ("components", "builder_ids"):
         entries = getattr(signer, list_name)
         if len(entries) > MAX_SIGNER_LIST_ITEMS:
-            raise InvalidField(
-                f"{field}.{list_name}", f"must have at most {MAX_SIGNER_LIST_ITEMS} entries"
-            )
+            raise InvalidField(f"{field}.{list_name}", f"must have at most {MAX_SIGNER_LIST_ITEMS} entries")
         for index, entry in enumerate(entries):
             check_text(entry, f"{field}.{list_name}[{index}]")
     if signer.slsa_build_level > MAX_BUILD_LEVEL:
@@ -285,18 +246,14 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
         check_register(register.register, f"{field}.registers[{index}].register")
         if register.register in (FILES, CONFIGURATION):
             problem = (
-                "is computed by the controller and cannot be set; list files individually in "
-                "spec.measurements.files"
+                "is computed by the controller and cannot be set; list files individually in spec.measurements.files"
             )
             raise InvalidField(f"{field}.registers[{index}].register", problem)
         check_digest(register.value, f"{field}.registers[{index}].value")
     for kind in ("kernels", "boot_loaders"):
         for index, program in enumerate(getattr(measurements, kind)):
             check_digest(program.digest, f"{field}.{kind}[{index}].digest")
-    for names in (
-        [entry.name for entry in measurements.files],
-        [entry.register for entry in measurements.registers],
-    ):
+    for names in ([entry.name for entry in measurements.files], [entry.register for entry in measurements.registers]):
         if len(set(names)) < len(names):
             raise InvalidField(field, "contains a duplicate file or register")
 
@@ -304,18 +261,14 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
 def _check_sbom(sbom: observation_pb2.BlobRef, field: str) -> None:
     check_digest(sbom.digest, f"{field}.digest")
     if not 0 < sbom.size_bytes <= MAX_SBOM_BYTES:
-        raise InvalidField(
-            f"{field}.size_bytes", f"must be between 1 and {MAX_SBOM_BYTES}, got {sbom.size_bytes}"
-        )
+        raise InvalidField(f"{field}.size_bytes", f"must be between 1 and {MAX_SBOM_BYTES}, got {sbom.size_bytes}")
     if sbom.media_type not in MEDIA_TYPES:
         raise InvalidField(f"{field}.media_type", f"must be {' or '.join(MEDIA_TYPES)}")
     for index, chunk in enumerate(sbom.chunks):
         check_digest(chunk.digest, f"{field}.chunks[{index}].digest")
 
 
-def _check_chain(
-    signed_message: artifact_pb2.SignedEnvelope | artifact_pb2.PayloadSignature, field: str
-) -> None:
+def _check_chain(signed_message: artifact_pb2.SignedEnvelope | artifact_pb2.PayloadSignature, field: str) -> None:
     if len(signed_message.certificates) > MAX_CHAIN or any(
         len(certificate) > MAX_CERTIFICATE_BYTES for certificate in signed_message.certificates
     ):

@@ -29,16 +29,12 @@ READ_TIMEOUT_S: Final = 5.0
 class ImageChainVerifier:
     """Checks images against their metadata in the payload store, which fetches missing payloads from the parent."""
 
-    def __init__(
-        self, replica: Replica, payloads: ReplicatedPayloads, payload_authorizer: PayloadAuthorizer
-    ) -> None:
+    def __init__(self, replica: Replica, payloads: ReplicatedPayloads, payload_authorizer: PayloadAuthorizer) -> None:
         self._replica = replica
         self._payloads = payloads
         self._payload_authorizer = payload_authorizer
 
-    async def find_problem(
-        self, domain: str, spec: artifact_pb2.ArtifactSpec
-    ) -> artifact_pb2.Finding | None:
+    async def find_problem(self, domain: str, spec: artifact_pb2.ArtifactSpec) -> artifact_pb2.Finding | None:
         """Returns a finding if an image's declared platforms cannot be verified.
 
         Returns None if the platforms match the image, or if the artifact is not an image.
@@ -50,32 +46,21 @@ class ImageChainVerifier:
             try:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     digests = {spec.digest, content.digest, content.image_id}
-                    documents = {
-                        digest: await self._read_document(domain, digest) for digest in digests
-                    }
+                    documents = {digest: await self._read_document(domain, digest) for digest in digests}
             except (PayloadError, OSError):
                 message = (
-                    f"the image index, manifest or configuration for {platform} is not available on this "
-                    "controller"
+                    f"the image index, manifest or configuration for {platform} is not available on this controller"
                 )
-                return artifact_pb2.Finding(
-                    evidence=evidence, reason=IMAGE_NOT_STORED, message=message
-                )
-            if message := await asyncio.to_thread(
-                _describe_mismatch, spec.digest, content, documents
-            ):
-                return artifact_pb2.Finding(
-                    evidence=evidence, reason=IMAGE_MISMATCH, message=message
-                )
+                return artifact_pb2.Finding(evidence=evidence, reason=IMAGE_NOT_STORED, message=message)
+            if message := await asyncio.to_thread(_describe_mismatch, spec.digest, content, documents):
+                return artifact_pb2.Finding(evidence=evidence, reason=IMAGE_MISMATCH, message=message)
         return None
 
     async def _read_document(self, domain: str, digest: str) -> bytes:
         """Reads a payload, stopping once it exceeds the document size limit. Raises `PayloadError` or `OSError`."""
         table = self._replica.state.authority
         if not table.is_within(self._replica.config.controller.domain, domain):
-            await self._payload_authorizer.require_access(
-                {domain, *table.list_subtree(domain)}, digest
-            )
+            await self._payload_authorizer.require_access({domain, *table.list_subtree(domain)}, digest)
         data = bytearray()
         async with aclosing(self._payloads.read(digest, 0)) as chunks:
             async for chunk in chunks:
@@ -85,9 +70,7 @@ class ImageChainVerifier:
         return bytes(data)
 
 
-def _describe_mismatch(
-    digest: str, content: release_pb2.PlatformContent, documents: dict[str, bytes]
-) -> str:
+def _describe_mismatch(digest: str, content: release_pb2.PlatformContent, documents: dict[str, bytes]) -> str:
     """Describes how a platform entry differs from the image `digest`, or returns an empty string if it matches."""
     message = f"image {digest} does not match the declared content for {format_platform(content.platform)}"
     try:
@@ -97,8 +80,4 @@ def _describe_mismatch(
     except oci.InvalidImage as error:
         return str(error)
     actual_digests = (image.manifest.digest, image.id, {blob.digest for blob in image.blobs})
-    return (
-        ""
-        if actual_digests == (content.digest, content.image_id, set(get_required_payloads(content)))
-        else message
-    )
+    return "" if actual_digests == (content.digest, content.image_id, set(get_required_payloads(content))) else message

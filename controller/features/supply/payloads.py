@@ -104,13 +104,10 @@ class PayloadMethods(ServicePart):
         pending_replicas = self._payloads.additions.lagging_replicas()
         await record_owner(self._payload_authorizer.owners, owner, [first_request.digest])
         self._on_change(first_request.digest)
-        await audit_upload(
-            self._replica, caller, first_request, owner, f"payloads/{first_request.digest}"
-        )
+        await audit_upload(self._replica, caller, first_request, owner, f"payloads/{first_request.digest}")
         await self._blobs.additions.wait_until_replicated()
         return payload_pb2.UploadPayloadResponse(
-            payload=await self._payloads.stat(first_request.digest),
-            pending_replicas=pending_replicas,
+            payload=await self._payloads.stat(first_request.digest), pending_replicas=pending_replicas
         )
 
     async def download_payload(
@@ -157,12 +154,7 @@ class PayloadMethods(ServicePart):
             return
         for delta in self._payloads.deltas_with_digest(digest):
             delta_digests = (delta.base_digest, delta.payload_digest)
-            if all(
-                [
-                    await self._payload_authorizer.is_allowed(readers, endpoint)
-                    for endpoint in delta_digests
-                ]
-            ):
+            if all([await self._payload_authorizer.is_allowed(readers, endpoint) for endpoint in delta_digests]):
                 return
         try:
             await self._payload_authorizer.require_access(readers, digest)
@@ -170,9 +162,7 @@ class PayloadMethods(ServicePart):
             self._payloads.record_result(digest, error)
             raise
 
-    async def find_delta(
-        self, request: payload_pb2.FindDeltaRequest, caller: Caller
-    ) -> payload_pb2.FindDeltaResponse:
+    async def find_delta(self, request: payload_pb2.FindDeltaRequest, caller: Caller) -> payload_pb2.FindDeltaResponse:
         """Finds or generates a delta between two releases of a component.
 
         The caller needs access to both payloads, because a delta reveals information about both.
@@ -185,12 +175,9 @@ class PayloadMethods(ServicePart):
         bases = [
             base
             for base in request.base_digests[:MAX_BASES]
-            if base in valid_bases
-            and (not readers or await self._payload_authorizer.is_allowed(readers, base))
+            if base in valid_bases and (not readers or await self._payload_authorizer.is_allowed(readers, base))
         ]
-        delta = await self._payloads.find(
-            request.digest, bases, partial(self._try_consume_delta_token, caller)
-        )
+        delta = await self._payloads.find(request.digest, bases, partial(self._try_consume_delta_token, caller))
         return payload_pb2.FindDeltaResponse(delta=delta)
 
     def _try_consume_delta_token(self, caller: Caller) -> bool:
@@ -207,13 +194,12 @@ class PayloadMethods(ServicePart):
         """Returns the domains in the calling controller's subtree that own a payload."""
         check_digest(request.digest, "digest")
         self._require_caller_in_subtree(caller)
-        problem = await self._payload_authorizer.fetch_upstream_owners(
-            request.digest
-        ) or incomplete_reason(self._blobs.additions)
+        problem = await self._payload_authorizer.fetch_upstream_owners(request.digest) or incomplete_reason(
+            self._blobs.additions
+        )
         subtree_root = caller.issued_by or self._own_domain
         return payload_pb2.GetPayloadOwnersResponse(
-            domains=await self._payload_authorizer.owners_within(subtree_root, request.digest),
-            problem=problem,
+            domains=await self._payload_authorizer.owners_within(subtree_root, request.digest), problem=problem
         )
 
     def _reader_domains(self, caller: Caller) -> set[str]:
@@ -231,16 +217,11 @@ class PayloadMethods(ServicePart):
             return {domain, *table.list_subtree(domain)}
         # A domain without its own controller uses certificates issued by an ancestor.
         if kind == "relay":
-            served_domains = set(
-                delivered_domains(table, delivering_controller(table, domain) or "")
-            )
+            served_domains = set(delivered_domains(table, delivering_controller(table, domain) or ""))
         else:
             placement = find_node_placement(self._state, f"nodes/{name}")
             served_domains = {placement.domain} if placement is not None else set()
-        return {
-            domain,
-            *(candidate for candidate in served_domains if table.is_within(candidate, domain)),
-        }
+        return {domain, *(candidate for candidate in served_domains if table.is_within(candidate, domain))}
 
     def _require_caller_in_subtree(self, caller: Caller) -> None:
         """Raises `AccessDenied` if the caller's certificate was issued outside this controller's subtree."""
@@ -269,17 +250,12 @@ class PayloadMethods(ServicePart):
         check_digest(request.digest, "digest")
         with self._translate_not_found(request.digest):
             if not (await self._payloads.stat(request.digest)).stored_bytes:
-                raise NotFound(
-                    f"payload {request.digest} not found on this controller", digest=request.digest
-                )
+                raise NotFound(f"payload {request.digest} not found on this controller", digest=request.digest)
         if not request.force and (
-            use := find_payload_use(
-                self._state, self._replica.nodes, self._own_domain, request.digest
-            )
+            use := find_payload_use(self._state, self._replica.nodes, self._own_domain, request.digest)
         ):
             raise WrongState(
-                f"payload {request.digest} is in use: {use}; use --force to delete it anyway",
-                digest=request.digest,
+                f"payload {request.digest} is in use: {use}; use --force to delete it anyway", digest=request.digest
             )
         self._replica.require_leader()  # Only the leader can write the audit record.
         await self._payloads.delete(request.digest)

@@ -21,10 +21,7 @@ class VerifiedSigner:
 
 
 def find_signers(
-    now_ms: int,
-    candidates: Sequence[Signer],
-    certificates: Sequence[bytes],
-    is_signed_by: Callable[[PublicKey], bool],
+    now_ms: int, candidates: Sequence[Signer], certificates: Sequence[bytes], is_signed_by: Callable[[PublicKey], bool]
 ) -> list[VerifiedSigner]:
     """Returns the trusted signers that produced a signature.
 
@@ -39,9 +36,7 @@ def find_signers(
             signature does not match the leaf certificate.
     """
     trusted_signers = [
-        VerifiedSigner(signer, signer.expire_ms)
-        for signer in candidates
-        if any(map(is_signed_by, signer.keys))
+        VerifiedSigner(signer, signer.expire_ms) for signer in candidates if any(map(is_signed_by, signer.keys))
     ]
     if not certificates:
         return trusted_signers
@@ -73,9 +68,7 @@ def _signers_for_chain(
                 last_error = error
                 continue
             key = chain.key
-            expiry_times_ms = [
-                time_ms for time_ms in (chain.expire_ms, signer.expire_ms) if time_ms is not None
-            ]
+            expiry_times_ms = [time_ms for time_ms in (chain.expire_ms, signer.expire_ms) if time_ms is not None]
             trusted_signers.append(VerifiedSigner(signer, min(expiry_times_ms)))
     if not trusted_signers and last_error is not None:
         raise BadDocument("CHAIN_BROKEN", str(last_error)) from last_error

@@ -56,10 +56,7 @@ def _release_uri(spec: artifact_pb2.ArtifactSpec) -> str:
 
 
 def sign_summary(
-    spec: artifact_pb2.ArtifactSpec,
-    verdict: artifact_pb2.ArtifactVerdict,
-    policy_uri: str,
-    signer: Signer,
+    spec: artifact_pb2.ArtifactSpec, verdict: artifact_pb2.ArtifactVerdict, policy_uri: str, signer: Signer
 ) -> bytes:
     """Returns a signed verification summary as a JSON DSSE envelope.
 
@@ -105,20 +102,11 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Verif
     predicate = statement.predicate
     levels = predicate.get("verifiedLevels", [])
     if not isinstance(levels, list) or len(levels) > MAX_LEVELS:
-        raise BadDocument(
-            "STATEMENT_MALFORMED", f"verifiedLevels must be a list of at most {MAX_LEVELS} entries"
-        )
+        raise BadDocument("STATEMENT_MALFORMED", f"verifiedLevels must be a list of at most {MAX_LEVELS} entries")
     if predicate.get("resourceUri") not in (get_resource_uri(spec), spec.purl or None):
-        raise BadDocument(
-            "RESOURCE_MISMATCH",
-            f"the summary's resourceUri does not match {get_resource_uri(spec)}",
-        )
+        raise BadDocument("RESOURCE_MISMATCH", f"the summary's resourceUri does not match {get_resource_uri(spec)}")
     level = max(_parse_build_levels(levels), default=0)
-    met_requirements = {
-        requirement
-        for requirement, level_name in _REQUIREMENT_LEVELS.items()
-        if level_name in levels
-    }
+    met_requirements = {requirement for requirement, level_name in _REQUIREMENT_LEVELS.items() if level_name in levels}
     met_requirements.add(artifact_pb2.REQUIREMENT_SIGNATURE)
     # A matching package URL does not prove the version, because the artifact's author chooses the URL.
     if predicate.get("souverixRelease") != _release_uri(spec):
@@ -157,7 +145,5 @@ def _parse_expire_ms(text: Any) -> int | None:
     except ValueError:
         expire_time = None
     if expire_time is None or expire_time.tzinfo is None:
-        raise BadDocument(
-            "STATEMENT_MALFORMED", "souverixExpireTime is not a valid RFC 3339 timestamp"
-        )
+        raise BadDocument("STATEMENT_MALFORMED", "souverixExpireTime is not a valid RFC 3339 timestamp")
     return int(expire_time.astimezone(UTC).timestamp() * 1000)

@@ -40,9 +40,7 @@ async def record_owner(owners: OwnerIndex, domain: str, digests: Iterable[str]) 
         ) from error
 
 
-async def audit_upload(
-    replica: Replica, caller: Caller, request: Message, owner: str, resource: str
-) -> None:
+async def audit_upload(replica: Replica, caller: Caller, request: Message, owner: str, resource: str) -> None:
     """Writes the audit record for an upload. Raises journal errors and `LogError`.
 
     Args:

@@ -49,9 +49,7 @@ PROVENANCE_TYPES: Final = ("https://slsa.dev/provenance/v1", "https://slsa.dev/p
 REFERENCE_TYPE: Final = "https://in-toto.io/attestation/reference/v0.1"
 
 #: Finding reasons that indicate contradictory rather than missing evidence.
-CONTRADICTIONS: Final = frozenset(
-    {"SIGNATURE_BROKEN", "SUBJECT_MISMATCH", "SUMMARY_FAILED", "SBOM_MISMATCH"}
-)
+CONTRADICTIONS: Final = frozenset({"SIGNATURE_BROKEN", "SUBJECT_MISMATCH", "SUMMARY_FAILED", "SBOM_MISMATCH"})
 
 _SIGNATURE: Final = artifact_pb2.REQUIREMENT_SIGNATURE
 _PROVENANCE: Final = artifact_pb2.REQUIREMENT_PROVENANCE
@@ -92,17 +90,13 @@ def verify_artifact(
 
 def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     trust, spec = evaluation.trust, evaluation.spec
-    proofs = [
-        evaluation.proofs.get(position, EvidenceProof())
-        for position in evaluation.whole_release.positions
-    ]
+    proofs = [evaluation.proofs.get(position, EvidenceProof()) for position in evaluation.whole_release.positions]
     met_requirements = frozenset.intersection(*(proof.requirements for proof in proofs))
     level = min(proof.level for proof in proofs)
     unmet_requirements = sorted(trust.requirements - met_requirements)
     if unmet_requirements:
         names = ", ".join(
-            enum_name(artifact_pb2.Requirement.DESCRIPTOR, requirement)
-            for requirement in unmet_requirements
+            enum_name(artifact_pb2.Requirement.DESCRIPTOR, requirement) for requirement in unmet_requirements
         )
         # This message is also shown in domains that do not enforce verification.
         detail = f"to count as verified in {trust.domain}, the artifact needs {names}"
@@ -113,8 +107,7 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
         evaluation.reject(
             "policy",
             "LEVEL_TOO_LOW",
-            f"the evidence proves SLSA build level {level}, but level {trust.min_slsa_build_level} is "
-            "required",
+            f"the evidence proves SLSA build level {level}, but level {trust.min_slsa_build_level} is required",
         )
     if any(finding.reason in CONTRADICTIONS for finding in evaluation.findings):
         state = artifact_pb2.VERIFICATION_STATE_FAILED
@@ -125,11 +118,7 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     else:
         state = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
     return Verification(
-        state,
-        tuple(evaluation.findings),
-        met_requirements,
-        level,
-        min(evaluation.expiry_times_ms, default=None),
+        state, tuple(evaluation.findings), met_requirements, level, min(evaluation.expiry_times_ms, default=None)
     )
 
 
@@ -160,19 +149,13 @@ def _load_envelope(evaluation: ArtifactEvaluation, envelope: artifact_pb2.Signed
     return document
 
 
-def _verify_envelope(
-    evaluation: ArtifactEvaluation, evidence: str, attachment: artifact_pb2.SignedEnvelope
-) -> None:
+def _verify_envelope(evaluation: ArtifactEvaluation, evidence: str, attachment: artifact_pb2.SignedEnvelope) -> None:
     try:
         envelope = read_envelope(_load_envelope(evaluation, attachment), MAX_ATTESTATION_BYTES)
         certificates = attachment.certificates or envelope.certificates
         candidates = evaluation.usable_signers
-        signers = find_signers(
-            evaluation.now_ms, candidates, certificates, partial(is_envelope_signed_by, envelope)
-        )
-        controller_keys = [
-            key for key in evaluation.summary_keys if is_envelope_signed_by(envelope, key.key)
-        ]
+        signers = find_signers(evaluation.now_ms, candidates, certificates, partial(is_envelope_signed_by, envelope))
+        controller_keys = [key for key in evaluation.summary_keys if is_envelope_signed_by(envelope, key.key)]
         if not signers and not controller_keys:
             message = f"not signed by any signer that domain {evaluation.trust.domain} trusts"
             if not certificates and any(signer.roots for signer in evaluation.trust.signers):
@@ -186,15 +169,10 @@ def _verify_envelope(
     signer_name = signers[0].signer.name if signers else controller_keys[0].controller
     subjects = evaluation.match_subjects(statement)
     if not subjects and statement.has_unknown_subjects:
-        detail = (
-            "cannot determine whether the attestation covers this payload, because a subject has no "
-            "SHA-256 digest"
-        )
+        detail = "cannot determine whether the attestation covers this payload, because a subject has no SHA-256 digest"
         evaluation.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, signer_name)
     elif not subjects:
-        evaluation.reject(
-            evidence, "SUBJECT_MISMATCH", "the attestation is for a different payload", signer_name
-        )
+        evaluation.reject(evidence, "SUBJECT_MISMATCH", "the attestation is for a different payload", signer_name)
     elif statement.predicate_type == SUMMARY_TYPE and subjects[0].platform:
         evaluation.reject(
             evidence,
@@ -222,26 +200,18 @@ def _verify_statement(
     for signature in signers:
         if use not in signature.signer.uses:
             problems.append(
-                (
-                    "USE_NOT_ALLOWED",
-                    (f"signer {signature.signer.name} is not trusted for this type of evidence"),
-                )
+                ("USE_NOT_ALLOWED", (f"signer {signature.signer.name} is not trusted for this type of evidence"))
             )
             continue
         try:
-            proofs = [
-                (subject, prove(evaluation, statement, signature.signer, subject))
-                for subject in subjects
-            ]
+            proofs = [(subject, prove(evaluation, statement, signature.signer, subject)) for subject in subjects]
         except BadDocument as error:
             problems.append((error.reason, str(error)))
             continue
         evaluation.accept(evidence, signature.signer.name, proofs, (signature.expire_ms,))
         return
     reason, message = (
-        problems[0]
-        if problems
-        else ("SIGNER_UNKNOWN", ("controller keys are trusted only for verification summaries"))
+        problems[0] if problems else ("SIGNER_UNKNOWN", ("controller keys are trusted only for verification summaries"))
     )
     evaluation.reject(evidence, reason, message, signer_name)
 
@@ -249,9 +219,7 @@ def _verify_statement(
 _Prover = Callable[[ArtifactEvaluation, Statement, Signer, EvidenceSubject], EvidenceProof]
 
 
-def _select_prover(
-    statement: Statement, subjects: Sequence[EvidenceSubject]
-) -> tuple[int, _Prover]:
+def _select_prover(statement: Statement, subjects: Sequence[EvidenceSubject]) -> tuple[int, _Prover]:
     """Returns the `SignerUse` that a statement's type requires, and the function that evaluates the statement."""
     kind = statement.predicate_type
     if kind in PROVENANCE_TYPES:
@@ -300,13 +268,10 @@ def _prove_sbom(
     sbom = subject.sbom
     if sbom.digest not in evaluation.valid_sboms:
         raise BadDocument(
-            "SBOM_NOT_STORED",
-            "cannot check the SBOM attestation, because the artifact's SBOM is missing or invalid",
+            "SBOM_NOT_STORED", "cannot check the SBOM attestation, because the artifact's SBOM is missing or invalid"
         )
     if statement.predicate_type != REFERENCE_TYPE:
-        document = read_json(
-            evaluation.blobs[sbom.digest], max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES
-        )
+        document = read_json(evaluation.blobs[sbom.digest], max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES)
         if statement.predicate != document:
             raise BadDocument("SBOM_MISMATCH", "the attested SBOM differs from the artifact's SBOM")
         return EvidenceProof(frozenset({_SBOM}))
@@ -320,19 +285,14 @@ def _prove_sbom(
     if sbom.digest.partition(":")[2] in digests:
         return EvidenceProof(frozenset({_SBOM}))
     sbom_media_type = sbom.media_type or MEDIA_TYPE
-    media_types = {
-        str(reference.get("mediaType", sbom_media_type)).partition(";")[0]
-        for reference in references
-    }
+    media_types = {str(reference.get("mediaType", sbom_media_type)).partition(";")[0] for reference in references}
     if None in digests or media_types != {sbom_media_type}:
         message = (
             "cannot compare the attestation with the artifact's SBOM: the attestation must list SBOM "
             "references, each with a SHA-256 digest and a matching media type"
         )
         raise BadDocument("SBOM_NOT_COMPARABLE", message)
-    raise BadDocument(
-        "SBOM_MISMATCH", "the attestation references an SBOM other than the artifact's SBOM"
-    )
+    raise BadDocument("SBOM_MISMATCH", "the attestation references an SBOM other than the artifact's SBOM")
 
 
 def _prove_release(
@@ -343,9 +303,7 @@ def _prove_release(
         message = f"the payload is signed as a different release: {release.component[:80]} {release.version[:128]}"
         raise BadDocument("SUBJECT_MISMATCH", message)
     signature = _signature_requirement(evaluation, subject)
-    return EvidenceProof(
-        frozenset({*signature, artifact_pb2.REQUIREMENT_VERSION} if signature else ())
-    )
+    return EvidenceProof(frozenset({*signature, artifact_pb2.REQUIREMENT_VERSION} if signature else ()))
 
 
 def _prove_signature(
@@ -363,9 +321,7 @@ def _verify_summary(
 ) -> None:
     """Evaluates a SLSA verification summary attestation signed by a controller or trusted signer."""
     trusted_signatures = [
-        signature
-        for signature in signers
-        if artifact_pb2.SIGNER_USE_SUMMARY in signature.signer.uses
+        signature for signature in signers if artifact_pb2.SIGNER_USE_SUMMARY in signature.signer.uses
     ]
     if controller_keys:
         signer_name, expire_ms = controller_keys[0].controller, None
@@ -382,41 +338,24 @@ def _verify_summary(
         return
     if not summary.passed:
         evaluation.reject(
-            evidence,
-            "SUMMARY_FAILED",
-            f"{signer_name} reports that the artifact failed verification",
-            signer_name,
+            evidence, "SUMMARY_FAILED", f"{signer_name} reports that the artifact failed verification", signer_name
         )
         return
     current_digest = evaluation.policies.get(summary.policy_uri)
-    if (
-        controller_keys
-        and current_digest is not None
-        and current_digest != f"sha256:{summary.policy_digest}"
-    ):
+    if controller_keys and current_digest is not None and current_digest != f"sha256:{summary.policy_digest}":
         detail = f"the supply policy has changed since {signer_name} verified the artifact"
         evaluation.reject(evidence, "SUMMARY_OUTDATED", detail, signer_name)
         return
     if summary.expire_ms is not None and evaluation.now_ms >= summary.expire_ms:
-        evaluation.reject(
-            evidence, "SUMMARY_OUTDATED", "the verification summary has expired", signer_name
-        )
+        evaluation.reject(evidence, "SUMMARY_OUTDATED", "the verification summary has expired", signer_name)
         return
     proof = EvidenceProof(summary.fulfilled, summary.slsa_build_level, is_summary=True)
-    evaluation.accept(
-        evidence, signer_name, [(evaluation.whole_release, proof)], (expire_ms, summary.expire_ms)
-    )
+    evaluation.accept(evidence, signer_name, [(evaluation.whole_release, proof)], (expire_ms, summary.expire_ms))
 
 
-def _verify_payload_signature(
-    evaluation: ArtifactEvaluation, signature: artifact_pb2.PayloadSignature
-) -> None:
+def _verify_payload_signature(evaluation: ArtifactEvaluation, signature: artifact_pb2.PayloadSignature) -> None:
     evidence, digest = "payload_signature", bytes.fromhex(evaluation.digest)
-    candidates = [
-        signer
-        for signer in evaluation.usable_signers
-        if artifact_pb2.SIGNER_USE_PAYLOAD in signer.uses
-    ]
+    candidates = [signer for signer in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in signer.uses]
 
     def is_signed_by(key: PublicKey) -> bool:
         return is_valid_signature(key, signature.signature, digest, Prehashed(hashes.SHA256()))

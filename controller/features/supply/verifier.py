@@ -11,11 +11,7 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
-from controller.features.supply.image_chain import (
-    IMAGE_MISMATCH,
-    IMAGE_NOT_STORED,
-    ImageChainVerifier,
-)
+from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_STORED, ImageChainVerifier
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.state_view import StateView, exists
@@ -88,24 +84,17 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         spec = _read_artifact(self.state, domain, subject)
         verdict = recorded_verdict(self.state, domain, subject, spec) if spec is not None else None
         now_ms = wall_clock_ms()
-        if (
-            verdict is None
-            or is_stale(self.state, domain, verdict, now_ms)
-            or self._has_former_signature(verdict)
-        ):
+        if verdict is None or is_stale(self.state, domain, verdict, now_ms) or self._has_former_signature(verdict):
             return await self._verify(domain, subject)
         if any(
-            self.state.keys.has_restrictions(finding.signer)
-            or finding.reason in _MISSING_BLOB_REASONS
+            self.state.keys.has_restrictions(finding.signer) or finding.reason in _MISSING_BLOB_REASONS
             for finding in verdict.findings
         ):
             # A summary's signing key may have been revoked or retired, or a missing blob may have arrived.
             outcome = await self._verify(domain, subject)
             if callable(outcome):
                 return outcome
-        missing_image = next(
-            (finding for finding in verdict.findings if finding.reason == IMAGE_NOT_STORED), None
-        )
+        missing_image = next((finding for finding in verdict.findings if finding.reason == IMAGE_NOT_STORED), None)
         if spec is not None and missing_image is not None and self.has_authority(domain):
             # Poll, because a payload's arrival does not produce a commit.
             is_changed = await self._images.find_problem(domain, spec) != missing_image
@@ -123,12 +112,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             await self.replica.journal().submit(outcome)
 
     async def compute_verdict(
-        self,
-        domain: str,
-        spec: artifact_pb2.ArtifactSpec,
-        now_ms: int,
-        for_domain: str = "",
-        subject: str = "",
+        self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, for_domain: str = "", subject: str = ""
     ) -> artifact_pb2.ArtifactVerdict:
         """Computes an unsigned verdict without recording it.
 
@@ -149,9 +133,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         stored = self.state.winner(Key(domain, subject, ARTIFACT))
         written_ms = hlc_to_ms(stored.stamp) if stored and stored.body() == spec else None
         summary_trust = collect_summary_trust(self.state, trust_domain, written_ms)
-        verification = await asyncio.to_thread(
-            verify_artifact, spec, trust, blobs, now_ms, *summary_trust
-        )
+        verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *summary_trust)
         if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             verification = await self._check_release_claims(verification, domain, spec)
         return build_verdict(verification, spec, trust.digest, self.controller_id, now_ms)
@@ -170,9 +152,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         finding = partial(artifact_pb2.Finding, evidence="policy")
         index = ReleaseIndex(self.state)
         if reason := unsigned_version_reason(index, domain, spec, verification.fulfilled):
-            return verification.with_finding(
-                finding(reason="VERSION_NOT_SIGNED", message=reason), unverifiable
-            )
+            return verification.with_finding(finding(reason="VERSION_NOT_SIGNED", message=reason), unverifiable)
         caveat = finding(reason="VERSION_NOT_PROVED", message=VERSION_NOT_PROVED)
         return verification.with_finding(caveat, verification.state)
 
@@ -193,20 +173,14 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     def _needs_write(
         self, previous: artifact_pb2.ArtifactVerdict | None, verdict: artifact_pb2.ArtifactVerdict
     ) -> bool:
-        return (
-            previous is None
-            or not is_same_verdict(previous, verdict)
-            or self._has_former_signature(previous)
-        )
+        return previous is None or not is_same_verdict(previous, verdict) or self._has_former_signature(previous)
 
     def _has_former_signature(self, verdict: artifact_pb2.ArtifactVerdict) -> bool:
         """Returns whether this controller signed the verdict's summary with a key that it no longer uses."""
         is_own = verdict.verifier == self.controller_id and bool(verdict.summary)
         return is_own and self.replica.signer.key_id.encode() not in verdict.summary
 
-    def _write(
-        self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict
-    ) -> None:
+    def _write(self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict) -> None:
         current_spec = _read_artifact(proposal, domain, subject)
         if current_spec is None or spec_digest(current_spec) != verdict.spec_digest:
             return
@@ -220,18 +194,14 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         table, own_domain = self.state.authority, self.replica.config.controller.domain
         if not table.is_within(own_domain, domain):
             owners = await self._blobs.owners.uploaded.find_owning_domains(reference.digest)
-            if not can_access_content(
-                self.state, own_domain, table.list_subtree(domain), reference.digest, owners
-            ):
+            if not can_access_content(self.state, own_domain, table.list_subtree(domain), reference.digest, owners):
                 return None
         with contextlib.suppress(BlobStoreError):
             return await self._blobs.assemble(chunk_digests(reference), reference.size_bytes)
         return None
 
 
-def _read_artifact(
-    state_view: StateView, domain: str, subject: str
-) -> artifact_pb2.ArtifactSpec | None:
+def _read_artifact(state_view: StateView, domain: str, subject: str) -> artifact_pb2.ArtifactSpec | None:
     if not exists(state_view, domain, subject):
         return None
     spec: artifact_pb2.ArtifactSpec | None = ARTIFACT.read(state_view, domain, subject)

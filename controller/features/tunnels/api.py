@@ -92,14 +92,9 @@ class TunnelService(ServicePart):
                 pending_tunnel is None
                 or pending_tunnel.stream.done()
                 or pending_tunnel.node != first_request.node
-                or (
-                    caller.issued_by
-                    and (caller.principal, caller.issued_by) != pending_tunnel.next_hop[:2]
-                )
+                or (caller.issued_by and (caller.principal, caller.issued_by) != pending_tunnel.next_hop[:2])
             ):
-                raise TunnelError(
-                    "no pending tunnel matches this ID and caller", StatusCode.NOT_FOUND
-                )
+                raise TunnelError("no pending tunnel matches this ID and caller", StatusCode.NOT_FOUND)
         disconnect_message = f"{self._id} lost its connection to {pending_tunnel.next_hop.name}"
         pending_tunnel.stream.set_result(downstream := ServedStream(requests, disconnect_message))
         async with aclosing(downstream.responses(tunnel_pb2.AttachTunnelResponse)) as responses:
@@ -124,9 +119,7 @@ class TunnelService(ServicePart):
             justification=request.justification,
             client=request.client,
         )
-        addresses = list(
-            dict.fromkeys((driver.address, *self._host.links.parent_addresses.current))
-        )
+        addresses = list(dict.fromkeys((driver.address, *self._host.links.parent_addresses.current)))
         serve = partial(self._serve_parent, request, caller)
         attachment = self._attacher.attach(addresses, request.node, request.id, serve)
         self._track(spawn(attachment, on_failure=None))
@@ -137,11 +130,7 @@ class TunnelService(ServicePart):
         await cancel_and_wait(*self._tasks)
 
     async def _serve_caller(
-        self,
-        requests: AsyncIterator[Any],
-        caller: Caller,
-        target: str,
-        response: Callable[..., Any],
+        self, requests: AsyncIterator[Any], caller: Caller, target: str, response: Callable[..., Any]
     ) -> AsyncGenerator[Any, None]:
         """Opens a tunnel for a client's RPC, and streams the node's responses back."""
         with _convert_tunnel_errors():
@@ -174,28 +163,21 @@ class TunnelService(ServicePart):
             finally:
                 await cancel_and_wait(task)
 
-    async def _serve_parent(
-        self, request: TunnelRequest, caller: Caller, upstream: TunnelStream
-    ) -> None:
+    async def _serve_parent(self, request: TunnelRequest, caller: Caller, upstream: TunnelStream) -> None:
         try:
             await self._run_tunnel(request, caller, upstream)
         except AccessDenied as error:
             await self._host.local_calls.audit_denial(get_tunnel_method(request), caller, error)
             raise TunnelError(f"at {self._id}: {error}", StatusCode.PERMISSION_DENIED) from error
 
-    async def _run_tunnel(
-        self, request: TunnelRequest, caller: Caller, upstream: TunnelStream
-    ) -> None:
+    async def _run_tunnel(self, request: TunnelRequest, caller: Caller, upstream: TunnelStream) -> None:
         """Authorizes, audits and relays one tunnel. Raises `AccessDenied` or `TunnelError`."""
         if max(map(len, (request.node, request.port, request.logs.component))) > MAX_NAME_LENGTH:
             message = f"node, port and log names must be at most {MAX_NAME_LENGTH} characters"
             raise TunnelError(message, StatusCode.INVALID_ARGUMENT)
         next_hop, hop = self._routes.next_hop(request, caller), Hop()
         caller_key = (caller.principal, caller.issued_by)
-        if (
-            self._open_by_caller.total() >= MAX_TUNNELS
-            or self._open_by_caller[caller_key] >= MAX_TUNNELS_PER_CALLER
-        ):
+        if self._open_by_caller.total() >= MAX_TUNNELS or self._open_by_caller[caller_key] >= MAX_TUNNELS_PER_CALLER:
             message = (
                 f"too many open tunnels on {self._id} (limit {MAX_TUNNELS} in total, {MAX_TUNNELS_PER_CALLER} "
                 "per caller); close a tunnel and retry"
@@ -203,10 +185,7 @@ class TunnelService(ServicePart):
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
         # The node's own controller enforces this limit, because only it sees all tunnels to the node.
         node_key = (*caller_key, request.node)
-        if (
-            next_hop.link is not None
-            and self._open_to_node[node_key] >= MAX_TUNNELS_PER_CALLER_AND_NODE
-        ):
+        if next_hop.link is not None and self._open_to_node[node_key] >= MAX_TUNNELS_PER_CALLER_AND_NODE:
             message = (
                 f"{caller.principal} has too many open tunnels to {request.node} (limit "
                 f"{MAX_TUNNELS_PER_CALLER_AND_NODE}); close a tunnel and retry"
@@ -234,9 +213,7 @@ class TunnelService(ServicePart):
         if self._routes.next_hop(request, caller) != next_hop:
             raise TunnelError(f"the link from {self._id} towards {request.node} was closed")
 
-    async def _monitor_route(
-        self, request: TunnelRequest, caller: Caller, next_hop: NextHop
-    ) -> None:
+    async def _monitor_route(self, request: TunnelRequest, caller: Caller, next_hop: NextHop) -> None:
         """Periodically reauthorizes a tunnel, and raises an error once access is revoked or the route changes."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
@@ -250,9 +227,7 @@ class TunnelService(ServicePart):
         run: Callable[[ServedStream], Coroutine[Any, Any, None]],
     ) -> None:
         """Asks the next hop to connect back to this controller, then relays the tunnel over that connection."""
-        self._check_route(
-            request, caller, next_hop
-        )  # Check again, because writing the audit entry took time.
+        self._check_route(request, caller, next_hop)  # Check again, because writing the audit entry took time.
         tunnel_id, stream_future = secrets.token_bytes(ID_BYTES), asyncio.Future[ServedStream]()
         self._pending_tunnels[tunnel_id] = _PendingTunnel(request.node, next_hop, stream_future)
         try:

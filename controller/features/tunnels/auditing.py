@@ -28,11 +28,7 @@ CALLER_DISCONNECTED = "the caller disconnected"
 
 @asynccontextmanager
 async def audit_tunnel(
-    replica: Replica,
-    request: TunnelRequest,
-    caller: Caller,
-    hop: Hop,
-    is_stopping: Callable[[], bool],
+    replica: Replica, request: TunnelRequest, caller: Caller, hop: Hop, is_stopping: Callable[[], bool]
 ) -> AsyncIterator[None]:
     """Writes an audit entry before the block runs, and another with the duration and outcome when it exits.
 
@@ -55,28 +51,13 @@ async def audit_tunnel(
     async def write(reason: str, message: str) -> None:
         target = {"resource": f"nodes/{request.node}", "domain": request.domain}
         try:
-            await audit_call(
-                replica,
-                caller,
-                rpc_request,
-                reason=reason,
-                message=message,
-                details=details,
-                **target,
-            )
+            await audit_call(replica, caller, rpc_request, reason=reason, message=message, details=details, **target)
         except (JournalError, LogError, FederationError) as error:
             _log.error(
                 "failed to audit a tunnel",
-                extra={
-                    "node": request.node,
-                    "principal": caller.principal,
-                    "entry": message,
-                    "error": str(error),
-                },
+                extra={"node": request.node, "principal": caller.principal, "entry": message, "error": str(error)},
             )
-            raise TunnelError(
-                f"{replica.config.controller.id} cannot audit the tunnel: {error}"
-            ) from error
+            raise TunnelError(f"{replica.config.controller.id} cannot audit the tunnel: {error}") from error
 
     start_s, outcome = time.monotonic(), "internal error"
     try:
@@ -87,22 +68,12 @@ async def audit_tunnel(
         outcome = str(error)
         raise
     except asyncio.CancelledError:
-        disconnect_reason = (
-            f"{caller.via[-1]} closed the tunnel or disconnected"
-            if caller.via
-            else CALLER_DISCONNECTED
-        )
-        outcome = (
-            f"{replica.config.controller.id} is shutting down"
-            if is_stopping()
-            else disconnect_reason
-        )
+        disconnect_reason = f"{caller.via[-1]} closed the tunnel or disconnected" if caller.via else CALLER_DISCONNECTED
+        outcome = f"{replica.config.controller.id} is shutting down" if is_stopping() else disconnect_reason
         raise
     finally:
         details["duration_s"] = f"{time.monotonic() - start_s:.3f}"
         details["to_node_bytes"] = str(hop.to_node_bytes)
         details["from_node_bytes"] = str(hop.from_node_bytes)
         sizes = f"{hop.to_node_bytes} bytes sent to the node, {hop.from_node_bytes} received"
-        await run_uninterrupted(
-            write("TUNNEL_CLOSED", f"closed after {details['duration_s']} s, {sizes}: {outcome}")
-        )
+        await run_uninterrupted(write("TUNNEL_CLOSED", f"closed after {details['duration_s']} s, {sizes}: {outcome}"))

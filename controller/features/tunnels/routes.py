@@ -69,19 +69,13 @@ class TunnelRouter:
             message = f"node {node} not found in the subtree of {self._controller.id}"
             raise TunnelError(message, StatusCode.NOT_FOUND)
         if self.find_domain(node) != domain:
-            raise TunnelError(
-                f"node {node} is not in domain {domain} according to {self._controller.id}"
-            )
+            raise TunnelError(f"node {node} is not in domain {domain} according to {self._controller.id}")
         self._check_data_policy(request, caller)
         if delivering_controller(table, domain) == self._controller.id:
             return self._route_to_node(request)
-        route = [
-            delivering_controller(table, ancestor) for ancestor in table.get_path(domain) or ()
-        ]
+        route = [delivering_controller(table, ancestor) for ancestor in table.get_path(domain) or ()]
         downstream = (
-            controller
-            for controller in route[route.index(self._controller.id) :]
-            if controller != self._controller.id
+            controller for controller in route[route.index(self._controller.id) :] if controller != self._controller.id
         )
         return self._route_to_child(next(downstream) or "", node)
 
@@ -90,19 +84,14 @@ class TunnelRouter:
 
         Streamed logs are restricted like collected logs, which are blobs. A port can carry both blobs and payloads.
         """
-        transit_domains = [
-            self._state.authority.find_domain_served_by(controller) or ""
-            for controller in caller.via
-        ]
+        transit_domains = [self._state.authority.find_domain_served_by(controller) or "" for controller in caller.via]
         for kind in (BLOBS,) if request.HasField("logs") else (BLOBS, PAYLOADS):
             for reader_domain in (
                 self._controller.domain,
                 caller.issued_by or self._controller.domain,
                 *transit_domains,
             ):
-                if restricted_by := restricting_domain(
-                    self._state, kind, request.domain, reader_domain
-                ):
+                if restricted_by := restricting_domain(self._state, kind, request.domain, reader_domain):
                     raise DataRestricted(
                         f"data from {request.node} is restricted to {restricted_by} by its data policy; "
                         f"connect to the controller of {restricted_by} with a certificate or token issued by "
@@ -125,13 +114,9 @@ class TunnelRouter:
         if link is None or not link.is_open:
             raise TunnelError(f"{node} is not connected to {self._controller.id}")
         if link.connect_interval_s:
-            raise TunnelError(
-                f"cannot open a tunnel: {node} connects to {self._controller.id} only at intervals"
-            )
+            raise TunnelError(f"cannot open a tunnel: {node} connects to {self._controller.id} only at intervals")
         if not link.supports_tunnels:
-            raise TunnelError(
-                f"the agent of {node} does not accept tunnels", StatusCode.FAILED_PRECONDITION
-            )
+            raise TunnelError(f"the agent of {node} does not accept tunnels", StatusCode.FAILED_PRECONDITION)
         if request.HasField("port") and is_isolated(self._state, request.domain, node):
             message = (
                 f"{node} is quarantined or otherwise isolated at {self._controller.id}, so port forwarding is "

@@ -22,11 +22,7 @@ from controller.fleet.assignment.record import (
     precedes_local_retry,
     read_assignment,
 )
-from controller.fleet.assignment.report import (
-    LatestReport,
-    compute_spec_digest,
-    read_latest_report,
-)
+from controller.fleet.assignment.report import LatestReport, compute_spec_digest, read_latest_report
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.desired.effective import (
@@ -43,12 +39,7 @@ from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
-from controller.fleet.revisions.history import (
-    Revision,
-    histories_on_path,
-    parse_generation,
-    read_revision,
-)
+from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -64,19 +55,13 @@ class Assignments:
     changes.
     """
 
-    def __init__(
-        self, state_view: StateView, domain: str, supply_policy: AdmissionPolicy | None = None
-    ) -> None:
+    def __init__(self, state_view: StateView, domain: str, supply_policy: AdmissionPolicy | None = None) -> None:
         self.state_view, self.domain = state_view, domain
         self.supply_policy = supply_policy or AdmissionPolicy(state_view, 0)
         #: The policies on the domain's path by resource name, from the root down, including deleted ones.
-        self.histories = {
-            history.name: history for history in histories_on_path(state_view, domain)
-        }
+        self.histories = {history.name: history for history in histories_on_path(state_view, domain)}
         #: The policies whose revision can differ between nodes.
-        self.staged = {
-            name: history for name, history in self.histories.items() if history.is_staged
-        }
+        self.staged = {name: history for name, history in self.histories.items() if history.is_staged}
         self._policies: dict[frozenset[tuple[str, str]], list[PolicyAtRevision]] = {}
         self._merge_cache: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
 
@@ -87,11 +72,7 @@ class Assignments:
     def revision(self, policy: str, revision_id: str) -> Revision | None:
         """Returns a revision of a policy, or None if the ID is empty or unknown."""
         history = self.histories.get(policy)
-        return (
-            read_revision(self.state_view, history, revision_id)
-            if history and revision_id
-            else None
-        )
+        return read_revision(self.state_view, history, revision_id) if history and revision_id else None
 
     def is_awaiting_replication(self, policy: str, revision_id: str, time_ms: int | None) -> bool:
         """Returns whether this controller is still waiting for a policy revision to be replicated.
@@ -164,9 +145,7 @@ class AssignedNode:
             is_excluded = pin == EXCLUSION_PREFIX + id_or_empty(baseline)
             return "" if is_excluded else id_or_empty(baseline)
         revision = self.assignments.revision(policy, pin)
-        return (
-            baseline.id if baseline and revision and history.is_older(revision, baseline) else pin
-        )
+        return baseline.id if baseline and revision and history.is_older(revision, baseline) else pin
 
     def pin(self, policy: str, revision: str) -> None:
         """Pins a policy revision in `record`, or clears the pin if the policy's baseline revision is equivalent."""
@@ -191,9 +170,7 @@ class AssignedNode:
         for revision_id in times_ms.keys() - {revision_id for _, revision_id in named}:
             del times_ms[revision_id]
         for policy, revision_id in named:
-            if revision_id not in times_ms and (
-                revision := self.assignments.revision(policy, revision_id)
-            ):
+            if revision_id not in times_ms and (revision := self.assignments.revision(policy, revision_id)):
                 times_ms[revision_id] = revision.record.logical_time_ms
 
     def is_selected_by(self, policy: str, revision: str) -> bool:
@@ -202,9 +179,7 @@ class AssignedNode:
         if stored_revision is None:
             return bool(revision)
         node = self.declaration
-        is_match = stored_revision.policy == node.override.policy or node.matches(
-            stored_revision.spec
-        )
+        is_match = stored_revision.policy == node.override.policy or node.matches(stored_revision.spec)
         return is_match and not stored_revision.is_deletion
 
     def is_at_revision(self, policy: str, revision: str) -> bool:
@@ -239,21 +214,14 @@ class AssignedNode:
 
     def _is_equivalent(self, policy: str, first: str, second: str) -> bool:
         """Returns whether two revisions are equivalent for the node: they are the same, or neither selects it."""
-        return first == second or not any(
-            self.is_selected_by(policy, revision) for revision in (first, second)
-        )
+        return first == second or not any(self.is_selected_by(policy, revision) for revision in (first, second))
 
     # The spec.
 
     @property
     def desired(self) -> EffectiveState:
         """The node's desired state: the current revision of each policy, merged with the node's override."""
-        return self._merge(
-            {
-                name: id_or_empty(history.current)
-                for name, history in self.assignments.staged.items()
-            }
-        )
+        return self._merge({name: id_or_empty(history.current) for name, history in self.assignments.staged.items()})
 
     @property
     def effective(self) -> EffectiveState:
@@ -273,9 +241,7 @@ class AssignedNode:
     def blocker(self) -> str:
         """The reason why this controller cannot compute the node's spec, or an empty string if it can."""
         for policy in self.assignments.staged:
-            if (pin := self.pinned_revision(policy)) and self.assignments.revision(
-                policy, pin
-            ) is None:
+            if (pin := self.pinned_revision(policy)) and self.assignments.revision(policy, pin) is None:
                 return _build_missing_revision_message(policy, pin)
         return self._describe_replication_wait()
 
@@ -287,8 +253,7 @@ class AssignedNode:
         return {
             name
             for name, spec in self.effective.desired.components.items()
-            if self.report.get_component_state(name).applied_spec_digest
-            != compute_spec_digest(spec)
+            if self.report.get_component_state(name).applied_spec_digest != compute_spec_digest(spec)
         }
 
     def releases(self) -> set[tuple[str, str]]:
@@ -305,13 +270,8 @@ class AssignedNode:
         """Merges the node's pinned revisions, using `revision_overrides` for the policies that it lists."""
         staged_histories = self.assignments.staged
         if (record_bytes := self.record.SerializeToString()) not in self._pins:
-            self._pins[record_bytes] = {
-                name: self.pinned_revision(name) for name in staged_histories
-            }
-        pins = {
-            name: revision_overrides.get(name, pin)
-            for name, pin in self._pins[record_bytes].items()
-        }
+            self._pins[record_bytes] = {name: self.pinned_revision(name) for name in staged_histories}
+        pins = {name: revision_overrides.get(name, pin) for name, pin in self._pins[record_bytes].items()}
         if (key := tuple(pins.values())) not in self._merge_cache:
             self._merge_cache[key] = self.assignments.merge(self.declaration, pins)
         return self._merge_cache[key]
@@ -334,16 +294,12 @@ class AssignedNode:
 
     # Steps.
 
-    def expected_components(
-        self, rendered_spec: RenderedSpec, names: Iterable[str]
-    ) -> list[StepComponent]:
+    def expected_components(self, rendered_spec: RenderedSpec, names: Iterable[str]) -> list[StepComponent]:
         """Returns the expected state of the named components in a spec, omitting components that the node
         cannot apply.
         """
         specs = rendered_spec.components
-        expected_states = (
-            self.report.expected_state(name, specs[name]) for name in names if name in specs
-        )
+        expected_states = (self.report.expected_state(name, specs[name]) for name in names if name in specs)
         return [component for component in expected_states if component is not None]
 
     def is_running(self, expected: StepComponent) -> bool:
@@ -358,10 +314,7 @@ class AssignedNode:
 
     def differing_components(self, policy: str, revision: str) -> set[str]:
         """Returns the components that would be delivered with a different spec under another revision."""
-        old_specs, new_specs = (
-            self.rendered.components,
-            self.render_with(policy, revision).components,
-        )
+        old_specs, new_specs = (self.rendered.components, self.render_with(policy, revision).components)
         return {name for name, spec in new_specs.items() if old_specs.get(name) != spec}
 
     def find_components_to_update(
@@ -372,9 +325,7 @@ class AssignedNode:
         A component whose reported state already matches is skipped, unless the report is unreliable because the
         component is broken or is being updated. `in_flight` lists the components that are being updated.
         """
-        names = self.differing_components(policy, revision) | self._find_components_to_retry(
-            policy, revision
-        )
+        names = self.differing_components(policy, revision) | self._find_components_to_retry(policy, revision)
         if not names:
             return []
         unreliable_names = set(in_flight)
@@ -392,9 +343,7 @@ class AssignedNode:
                 down_names = {name for name in step_names if is_down(self.report, name)}
                 if down_names and down_names <= self.differing_components(policy, revision):
                     names |= step_names
-        expected_states = self.expected_components(
-            self.render_with(policy, revision), sorted(names)
-        )
+        expected_states = self.expected_components(self.render_with(policy, revision), sorted(names))
         return [
             component
             for component in expected_states
@@ -421,9 +370,7 @@ class AssignedNode:
                 reason := find_application_blocker(self.report.actual, field.component, updater)
             ):
                 return reason
-        return describe_exposed_purge(old_state, new_state, {policy}).replace(
-            self.subject, OVERRIDE
-        )
+        return describe_exposed_purge(old_state, new_state, {policy}).replace(self.subject, OVERRIDE)
 
     def failed_components(self) -> dict[str, str]:
         """Maps each component that is still failing after an update to the policy that caused the failure.
@@ -440,9 +387,7 @@ class AssignedNode:
             elif step.state in UNSUCCESSFUL_PHASES:
                 expected_states = self.expected_components(self.rendered, names)
                 failures |= {
-                    component.name: step.source
-                    for component in expected_states
-                    if not self.is_running(component)
+                    component.name: step.source for component in expected_states if not self.is_running(component)
                 }
         return failures
 
@@ -464,9 +409,7 @@ class AssignedNode:
         )
         if not (is_retried or self.awaits_local_retry(policy)):
             return set()
-        failed_names = {
-            name for name, source in self.failed_components().items() if source == policy
-        }
+        failed_names = {name for name, source in self.failed_components().items() if source == policy}
         # Skip healthy components that take no values from this policy, because updating them would not test it.
         new_state = self._merge({policy: revision})
         affected_names = {
@@ -484,11 +427,7 @@ class AssignedNode:
             field.component
             for field, version in get_declared_versions(new_state.desired).items()
             if field in declared_versions
-            and version
-            not in (
-                declared_versions[field],
-                self.report.get_component_state(field.component).version,
-            )
+            and version not in (declared_versions[field], self.report.get_component_state(field.component).version)
         }
         return failed_names | (affected_names - overridden_names)
 
@@ -498,19 +437,13 @@ class AssignedNode:
         """Serializes the node's status for each staged policy. The read model stores it, so rollouts can count nodes
         cheaply.
         """
-        policy_statuses = NodePolicyStatuses(
-            pending_unstaged_policies=self._find_pending_unstaged_policies()
-        )
+        policy_statuses = NodePolicyStatuses(pending_unstaged_policies=self._find_pending_unstaged_policies())
         if not self.assignments.staged:
             return policy_statuses.SerializeToString()
         failed_components = self.failed_components()
         assigned_merge = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
-            revisions = (
-                self.pinned_revision(policy),
-                id_or_empty(history.current),
-                id_or_empty(history.stable),
-            )
+            revisions = (self.pinned_revision(policy), id_or_empty(history.current), id_or_empty(history.stable))
             if any(self.is_selected_by(policy, revision) for revision in revisions):
                 policy_statuses.policies[policy].CopyFrom(
                     self._build_policy_status(policy, assigned_merge, failed_components)
@@ -519,11 +452,7 @@ class AssignedNode:
 
     def _find_pending_unstaged_policies(self) -> list[str]:
         """Returns the unstaged policies with a component that the node can apply, but has neither applied nor runs."""
-        policies = [
-            policy
-            for policy in self.effective.policies
-            if policy.name not in self.assignments.staged
-        ]
+        policies = [policy for policy in self.effective.policies if policy.name not in self.assignments.staged]
         if not (policies and (names := self.unapplied_components())):
             return []
         pending_names = {
@@ -531,11 +460,7 @@ class AssignedNode:
             for component in self.expected_components(self.rendered, names)
             if not self.is_running(component)
         }
-        return sorted(
-            policy.name
-            for policy in policies
-            if not pending_names.isdisjoint(policy.spec.components)
-        )
+        return sorted(policy.name for policy in policies if not pending_names.isdisjoint(policy.spec.components))
 
     def _explain_unapplied(self, names: Iterable[str]) -> str:
         """Returns why the report does not show the assigned spec of the named components, or an empty string."""
@@ -554,32 +479,20 @@ class AssignedNode:
     ) -> NodePolicyStatus:
         """Builds the node's rollout status for one staged policy."""
         history, pinned_id = self.assignments.histories[policy], self.pinned_revision(policy)
-        pinned_revision, target = (
-            self.assignments.revision(policy, pinned_id),
-            id_or_empty(history.target),
-        )
-        status = NodePolicyStatus(
-            pinned=pinned_id, target=target, holds_target=self.holds_target(policy)
-        )
+        pinned_revision, target = (self.assignments.revision(policy, pinned_id), id_or_empty(history.target))
+        status = NodePolicyStatus(pinned=pinned_id, target=target, holds_target=self.holds_target(policy))
         if not status.holds_target:
             status.changes = bool(self.find_components_to_update(policy, target))
             status.blocker = self.explain_blocked_update(policy, target)
         if pinned_revision is not None and pinned_revision.is_aborted:
-            status.stable_changes = bool(
-                self.find_components_to_update(policy, id_or_empty(history.stable))
-            )
+            status.stable_changes = bool(self.find_components_to_update(policy, id_or_empty(history.stable)))
         if history.target is not None and self.is_selected_by(policy, target):
             target_result, declared_components = assigned_merge, history.target.spec.components
             if pinned_id != target:
                 effective = self._merge({policy: target})
                 target_result = _MergeResult(effective, self._render(effective).guarded)
             status.guarded = next(
-                (
-                    reason
-                    for name, reason in target_result.guarded.items()
-                    if name in declared_components
-                ),
-                "",
+                (reason for name, reason in target_result.guarded.items() if name in declared_components), ""
             )
             if status.holds_target:
                 status.unapplied = self._explain_unapplied(declared_components)
@@ -595,9 +508,7 @@ class _MergeResult:
     def __init__(self, effective: EffectiveState, guarded: Mapping[str, str]) -> None:
         self._effective, self.guarded = effective, guarded
         self._specs = {policy.name: policy.spec for policy in effective.policies}
-        self._winners = cache(
-            lambda field, keys: find_winning_contributions(effective.contributions[field], keys)
-        )
+        self._winners = cache(lambda field, keys: find_winning_contributions(effective.contributions[field], keys))
 
     def overriding_source(self, policy: str) -> str:
         """Returns the name of a policy or node that overrides a value of `policy`, or an empty string if none does."""
@@ -607,12 +518,9 @@ class _MergeResult:
                 continue
             contributions = effective.contributions.get(field, ())
             policy_contribution = next(
-                (contribution for contribution in contributions if contribution.source == policy),
-                None,
+                (contribution for contribution in contributions if contribution.source == policy), None
             )
-            if (
-                policy_contribution is None
-            ):  # Another source removes the component, or prevents its removal.
+            if policy_contribution is None:  # Another source removes the component, or prevents its removal.
                 component_contributions = (
                     values
                     for other_field, values in effective.contributions.items()
@@ -620,18 +528,11 @@ class _MergeResult:
                 )
                 return next((values[-1].source for values in component_contributions), "")
             merged_value = getattr(field.containing_message(effective.desired), field.name)
-            if (
-                policy_contribution is contributions[-1]
-                or policy_contribution.value == merged_value
-            ):
+            if policy_contribution is contributions[-1] or policy_contribution.value == merged_value:
                 continue
             for keys in policy_contribution.get_key_paths():
-                if not keys or get_value(merged_value, keys) != get_value(
-                    policy_contribution.value, keys
-                ):
-                    sources: set[str] = {
-                        contribution.source for contribution in self._winners(field, keys).values()
-                    }
+                if not keys or get_value(merged_value, keys) != get_value(policy_contribution.value, keys):
+                    sources: set[str] = {contribution.source for contribution in self._winners(field, keys).values()}
                     if other_sources := sources - {policy}:
                         return min(other_sources)
         return ""

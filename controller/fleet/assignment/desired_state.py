@@ -14,12 +14,7 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
-from controller.fleet.assignment.redundancy_groups import (
-    GroupRule,
-    find_group,
-    find_group_rule,
-    read_permit,
-)
+from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule, read_permit
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.tracking import get_limits
@@ -34,11 +29,7 @@ from controller.fleet.desired.change_rules import (
 from controller.fleet.desired.effective import get_policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
-from controller.fleet.rollouts.exceptions import (
-    get_excepted_groups,
-    get_exception_end_times,
-    get_restrictions,
-)
+from controller.fleet.rollouts.exceptions import get_excepted_groups, get_exception_end_times, get_restrictions
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import read_node_platform
@@ -103,9 +94,7 @@ class DesiredStates:
             return action_pb2.ResolvedConfig()
         return self._resolve(assigned_node, assigned_node.effective.desired.components, [])
 
-    def action_for(
-        self, domain: str, node: str, action: command_pb2.Action
-    ) -> action_pb2.ResolvedAction:
+    def action_for(self, domain: str, node: str, action: command_pb2.Action) -> action_pb2.ResolvedAction:
         """Returns a command's action as it is sent to a node.
 
         `apply_desired_state` only names the components to repair. Their specs follow through `maintained_state`.
@@ -134,9 +123,7 @@ class DesiredStates:
                 state = _with_postponed_command(state, command_id, is_withdrawn=True)
         for step in assigned_node.record.steps:
             if step.command_id and is_withdrawable(step):
-                state = _with_postponed_command(
-                    state, step.command_id, is_withdrawn=bool(step.withdrawal_reason)
-                )
+                state = _with_postponed_command(state, step.command_id, is_withdrawn=bool(step.withdrawal_reason))
         return state
 
     def _build_maintained_state(self, assigned_node: AssignedNode, now_ms: int) -> MaintainedState:
@@ -150,8 +137,7 @@ class DesiredStates:
         config = self._resolve(assigned_node, names, open_steps(assigned_node.record))
         # A release has both a digest and a rejection only if it has no content for the node's platform.
         is_platform_unsupported = any(
-            component.release.digest and component.release.rejection
-            for component in config.components.values()
+            component.release.digest and component.release.rejection for component in config.components.values()
         )
         if (
             is_platform_unsupported
@@ -161,14 +147,10 @@ class DesiredStates:
         # The safety checks depend on the node's report, so their result can change with the next report.
         has_withheld_components = not names.isdisjoint(assigned_node.rendered.guarded)
         return MaintainedState(
-            config,
-            until_ms,
-            is_platform_unsupported or has_withheld_components or is_changing(assigned_node.report),
+            config, until_ms, is_platform_unsupported or has_withheld_components or is_changing(assigned_node.report)
         )
 
-    def serialize_upcoming_releases(
-        self, domain: str, node: str, versions: Mapping[str, str]
-    ) -> bytes:
+    def serialize_upcoming_releases(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
         """Returns the serialized `serialize_upcoming_releases` frame that tells a node which releases to prefetch.
 
         `versions` maps component names to versions. The result is empty if the node has nothing to download. Results
@@ -189,9 +171,7 @@ class DesiredStates:
         serialized = upcoming_config.SerializeToString(deterministic=True)
         return self._upcoming.setdefault(serialized, serialized)
 
-    def find_excepted_groups(
-        self, domain: str, node: str, names: Collection[str], now_ms: int
-    ) -> set[str]:
+    def find_excepted_groups(self, domain: str, node: str, names: Collection[str], now_ms: int) -> set[str]:
         """Returns the redundancy groups whose limit is lifted for a policy that governs one of the named components."""
         assigned_node = self._read_node(domain, node)
         return {
@@ -218,11 +198,7 @@ class DesiredStates:
             release = self._resolve_release(domain, f"nodes/{node}", name, version)
             artifact = self._supply_policy.artifact(domain, version, name)
             is_deliverable = release is not None and not release.rejection
-            if (
-                is_deliverable
-                and artifact
-                and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED
-            ):
+            if is_deliverable and artifact and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
                 coverage, spec, _ = artifact
                 update.artifact = coverage.artifact
                 if spec.HasField("measurements"):
@@ -237,8 +213,7 @@ class DesiredStates:
         if domain not in self._domains:
             self._domains[domain] = _DomainCache(
                 Assignments(self._state_view, domain, self._supply_policy),
-                effective_drift_correction(self._state_view, domain)
-                == domain_pb2.DRIFT_CORRECTION_CORRECT,
+                effective_drift_correction(self._state_view, domain) == domain_pb2.DRIFT_CORRECTION_CORRECT,
                 get_inherited_constraints(self._state_view, domain),
                 get_exception_end_times(self._state_view, domain),
                 find_group_rule(self._state_view, domain),
@@ -253,9 +228,7 @@ class DesiredStates:
 
         An empty set means that only the policy name is delivered. None means that nothing is delivered.
         """
-        names = {
-            component.name for step in open_steps(node.record) for component in step.components
-        }
+        names = {component.name for step in open_steps(node.record) for component in step.components}
         if not accepts_desired_state(LIFECYCLE.read(self._state_view, node.domain, node.subject)):
             return names or None
         if self._get_domain_cache(node.domain).corrects_drift:
@@ -263,9 +236,7 @@ class DesiredStates:
         names |= node.unapplied_components()
         return names if names or get_policy_to_follow(node.effective) else None
 
-    def _decide_delivery(
-        self, node: AssignedNode, names: set[str], now_ms: int
-    ) -> tuple[set[str] | None, int | None]:
+    def _decide_delivery(self, node: AssignedNode, names: set[str], now_ms: int) -> tuple[set[str] | None, int | None]:
         """Decides which of the components in `names` may be sent to a node now.
 
         This gate applies to every change that is not a rollout step: an unstaged policy edit, a node override, the
@@ -285,12 +256,7 @@ class DesiredStates:
         return exempt_names or None, until_ms
 
     def _check_change(
-        self,
-        node: AssignedNode,
-        now_ms: int,
-        *,
-        has_started: bool = False,
-        obeys_windows: bool = True,
+        self, node: AssignedNode, now_ms: int, *, has_started: bool = False, obeys_windows: bool = True
     ) -> ChangeVerdict:
         # Constraints are not rolled out in waves, so read them from the desired state, not the assigned state.
         return check_change_allowed(
@@ -319,9 +285,7 @@ class DesiredStates:
             restrictions = get_restrictions(self._state_view, node.domain, name, now_ms)
             if restrictions.exception_end_ms is not None:
                 verdict = check_levels(restrictions.levels, now_ms)
-                until_ms = min(
-                    until_ms, restrictions.exception_end_ms, verdict.until_ms or until_ms
-                )
+                until_ms = min(until_ms, restrictions.exception_end_ms, verdict.until_ms or until_ms)
                 if not verdict.reasons:
                     excepted_policies.add(name)
         # An unstaged edit has no step.
@@ -356,48 +320,30 @@ class DesiredStates:
             return empty_state
         if not node.report.actual.ByteSize():
             return empty_state._replace(awaits_report=True)
-        upcoming = self.serialize_upcoming_releases(
-            domain, node.subject.partition("/")[2], versions
-        )
+        upcoming = self.serialize_upcoming_releases(domain, node.subject.partition("/")[2], versions)
         if upcoming and self._check_change(node, now_ms, obeys_windows=False).reasons:
             return empty_state
-        is_platform_known = (
-            upcoming or read_node_platform(self._state_view, domain, node.subject).architecture
-        )
+        is_platform_known = upcoming or read_node_platform(self._state_view, domain, node.subject).architecture
         return empty_state._replace(upcoming=upcoming, awaits_report=not is_platform_known)
 
-    def _resolve(
-        self, node: AssignedNode, names: Collection[str], steps: list[Step]
-    ) -> action_pb2.ResolvedConfig:
+    def _resolve(self, node: AssignedNode, names: Collection[str], steps: list[Step]) -> action_pb2.ResolvedConfig:
         """Builds the resolved spec for the named components, with the attempt ID and soak time of the latest step."""
         config = action_pb2.ResolvedConfig()
         # Without a target, the node cancels a postponed update, but completes one that has started.
-        withdrawn_names = {
-            component.name
-            for step in steps
-            if step.withdrawal_reason
-            for component in step.components
-        }
+        withdrawn_names = {component.name for step in steps if step.withdrawal_reason for component in step.components}
         for name, spec in node.rendered.components.items():
             if name in names and name not in withdrawn_names:
                 resolved_component = config.components[name]
-                resolved_component.target_version, resolved_component.updater = (
-                    spec.target_version,
-                    spec.updater,
-                )
+                resolved_component.target_version, resolved_component.updater = (spec.target_version, spec.updater)
                 # The guard's changes to a spec depend on the node's report, and must not look like an edit.
-                resolved_component.spec_digest = compute_spec_digest(
-                    node.effective.desired.components[name]
-                )
+                resolved_component.spec_digest = compute_spec_digest(node.effective.desired.components[name])
                 if spec.HasField("configuration"):
                     resolved_component.document.SetInParent()
                     resolved_component.document.MergeFrom(spec.configuration)
         self._add_releases(config, node.domain, node.subject)
         for step in steps[-1:]:
             if step_component_names := [
-                component.name
-                for component in step.components
-                if component.name in config.components
+                component.name for component in step.components if component.name in config.components
             ]:
                 config.terms.attempt = step.id
                 config.terms.soak_time.FromMilliseconds(get_limits(step, node.assignments).soak_ms)
@@ -413,12 +359,8 @@ class DesiredStates:
         for name, component in config.components.items():
             version = component.target_version
             # The agent repeats the irreversibleReason check, because its last report may be out of date.
-            for irreversible_version, reason in supply_policy.index.irreversible_versions(
-                domain, name
-            ).items():
-                if version not in ("", irreversible_version) and not is_downgrade(
-                    version, irreversible_version
-                ):
+            for irreversible_version, reason in supply_policy.index.irreversible_versions(domain, name).items():
+                if version not in ("", irreversible_version) and not is_downgrade(version, irreversible_version):
                     component.irreversible_versions[irreversible_version] = reason
             release = self._resolve_release(domain, subject, name, version)
             if release is not None:
@@ -427,17 +369,13 @@ class DesiredStates:
             elif is_enforced and version:
                 component.release.rejection = f"{name} {version} has no artifact"
 
-    def _resolve_release(
-        self, domain: str, subject: str, name: str, version: str
-    ) -> NodeRelease | None:
+    def _resolve_release(self, domain: str, subject: str, name: str, version: str) -> NodeRelease | None:
         if not version:
             return None
         return resolve_node_release(self._supply_policy, domain, subject, name, version)
 
 
-def _with_postponed_command(
-    state: MaintainedState, command_id: str, *, is_withdrawn: bool
-) -> MaintainedState:
+def _with_postponed_command(state: MaintainedState, command_id: str, *, is_withdrawn: bool) -> MaintainedState:
     config = deepcopy(state.apply)
     config.postponed_command.command_id = command_id
     config.postponed_command.is_withdrawn = is_withdrawn

@@ -22,11 +22,7 @@ from controller.fleet.assignment.redundancy_groups import (
 )
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, StepPhase
-from controller.fleet.desired.change_rules import (
-    ChangeVerdict,
-    check_change_allowed,
-    check_levels,
-)
+from controller.fleet.desired.change_rules import ChangeVerdict, check_change_allowed, check_levels
 from controller.fleet.rollouts.exceptions import get_excepted_groups, get_restrictions
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import set_time
@@ -35,9 +31,7 @@ from controller.fleet.state_view import set_time
 GROUP_RECHECK_MS: Final = 2_000
 
 
-def check_may_start(
-    node: AssignedNode, step: Step, now_ms: int, find_nodes: FindLabelledNodes
-) -> ChangeVerdict:
+def check_may_start(node: AssignedNode, step: Step, now_ms: int, find_nodes: FindLabelledNodes) -> ChangeVerdict:
     """Returns why a postponed step may no longer start, or else when to check again.
 
     These rules must not be stricter than those for starting a step, or the step would start again immediately.
@@ -45,11 +39,7 @@ def check_may_start(
     verdict = _check_rollout(node, step, now_ms)
     facts, domain, node_id = node.facts, node.domain, node.subject.partition("/")[2]
     is_repair = node.record.replaced_steps.get(step.id, Step()).state in BROKEN_PHASES
-    if (
-        verdict.reasons
-        or is_repair
-        or find_group(facts, find_group_rule(facts, domain), domain, node_id) is None
-    ):
+    if verdict.reasons or is_repair or find_group(facts, find_group_rule(facts, domain), domain, node_id) is None:
         return verdict
     excepted_groups = get_excepted_groups(facts, domain, step.source, now_ms)
     if status := find_blocking_group(facts, find_nodes, domain, node_id, excepted_groups):

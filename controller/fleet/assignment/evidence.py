@@ -61,11 +61,7 @@ def observe(
         has_other_content: Whether the installed files differ from the target, even if the version matches.
     """
     is_soaking = step.state == StepPhase.SOAKING.value
-    update_states = {
-        update.state
-        for _, update in _iter_step_updates(step, report)
-        if not is_replaced_soak(update)
-    }
+    update_states = {update.state for _, update in _iter_step_updates(step, report) if not is_replaced_soak(update)}
     if update_states.isdisjoint(_IN_PROGRESS_STATES) and (
         update_states or _is_report_current(step, report, now_ms, live_since_ms)
     ):
@@ -118,40 +114,25 @@ def observe_scheduled_node(
     return observation
 
 
-def last_scheduled_connection(
-    step: Step, link: connectivity_pb2.LinkState
-) -> tuple[int, int] | None:
+def last_scheduled_connection(step: Step, link: connectivity_pb2.LinkState) -> tuple[int, int] | None:
     """Returns the time of the node's last completed scheduled connection, and the start time of the step.
 
     Callers pass the pair to `observe` as `now_ms` and `live_since_ms`. Returns None if the node has not completed a
     scheduled connection since the step started.
     """
     start_ms, last_seen_ms = step.start_time.ToMilliseconds(), link.last_seen_time.ToMilliseconds()
-    return (
-        (last_seen_ms, start_ms)
-        if link.reason == VISIT_COMPLETE and last_seen_ms > start_ms
-        else None
-    )
+    return (last_seen_ms, start_ms) if link.reason == VISIT_COMPLETE and last_seen_ms > start_ms else None
 
 
 def observe_command(
-    step: Step,
-    delivery: command_pb2.Delivery,
-    observation: StepObservation | None,
-    *,
-    is_live: bool,
+    step: Step, delivery: command_pb2.Delivery, observation: StepObservation | None, *, is_live: bool
 ) -> StepObservation | None:
     """Combines the delivery status of a job's command with the `observation` derived from the node's report."""
     # If the node was unhealthy when the command result arrived, apply that result once the node recovers.
-    has_recovered = (
-        step.state == StepPhase.STUCK.value and observation is StepObservation.TARGET_RUNNING
-    )
+    has_recovered = step.state == StepPhase.STUCK.value and observation is StepObservation.TARGET_RUNNING
     if StepPhase(step.state) not in (StepPhase.UPDATING, StepPhase.SILENT) and not has_recovered:
         return observation
-    is_waiting = delivery.state in (
-        command_pb2.DELIVERY_STATE_PENDING,
-        command_pb2.DELIVERY_STATE_DISPATCHED,
-    )
+    is_waiting = delivery.state in (command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED)
     # If the node received the command and never reconnected, the command may have brought the node down.
     is_node_lost = delivery.HasField("dispatch_time") and not delivery.late_result and not is_live
     if is_waiting or (delivery.state == command_pb2.DELIVERY_STATE_EXPIRED and is_node_lost):
@@ -167,16 +148,12 @@ def is_idle(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | 
 
     `live_since_ms` is when the node connected, or None if it is offline. An offline node is never known to be idle.
     """
-    is_report_current = live_since_ms is not None and _is_report_current(
-        step, report, now_ms, live_since_ms
-    )
+    is_report_current = live_since_ms is not None and _is_report_current(step, report, now_ms, live_since_ms)
     # The agent can still roll back while it soaks the step's target.
     is_soaking = report.matches_all(step.components) and any(
         update.state in _AGENT_SOAKING for _, update in _iter_step_updates(step, report)
     )
-    return is_report_current and not (
-        is_soaking or is_changing(report) or _is_worse_than_before(step, report)
-    )
+    return is_report_current and not (is_soaking or is_changing(report) or _is_worse_than_before(step, report))
 
 
 def find_drain_reason(step: Step, report: LatestReport) -> str:
@@ -248,18 +225,14 @@ def get_reported_reason(step: Step, report: LatestReport) -> str:
     return updates[0][1].reason if updates else report.actual.runtime.health_reason
 
 
-def _classify_failure(
-    step: Step, report: LatestReport, observation: StepObservation
-) -> StepObservation:
+def _classify_failure(step: Step, report: LatestReport, observation: StepObservation) -> StepObservation:
     """Returns ALREADY_FAILED if the failure predates the step and has not worsened, and `observation` otherwise."""
     had_failed = any(component.had_failed for component in step.components)
     is_preexisting = had_failed and not _is_worse_than_before(step, report)
     return StepObservation.ALREADY_FAILED if is_preexisting else observation
 
 
-def _iter_step_updates(
-    step: Step, report: LatestReport
-) -> Iterator[tuple[str, node_pb2.ComponentUpdate]]:
+def _iter_step_updates(step: Step, report: LatestReport) -> Iterator[tuple[str, node_pb2.ComponentUpdate]]:
     """Yields the name of each component in a step, with the latest update that the node reported for that step."""
     previous_report_time = _time_key(step.known_report_time)
     for expected in step.components:
@@ -274,9 +247,7 @@ def _iter_step_updates(
                 break
 
 
-def _is_report_current(
-    step: Step, report: LatestReport, now_ms: int, live_since_ms: int | None
-) -> bool:
+def _is_report_current(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | None) -> bool:
     """Returns whether a report describes the node after the start of a step."""
     if _time_key(report.actual.report_time) > _time_key(step.known_report_time):
         return True
@@ -301,8 +272,7 @@ def _is_worse_than_before(step: Step, report: LatestReport) -> bool:
         health not in _KNOWN_HEALTH_VALUES
         or _health_rank(health) > _health_rank(step.known_health)
         or any(
-            _health_rank(report.get_component_state(component.name).health)
-            > _health_rank(component.known_health)
+            _health_rank(report.get_component_state(component.name).health) > _health_rank(component.known_health)
             for component in step.components
         )
     )

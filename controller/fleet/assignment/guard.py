@@ -30,10 +30,7 @@ class RenderedSpec(NamedTuple):
 
 
 def render(
-    effective: EffectiveState,
-    actual: node_pb2.ActualState,
-    supply_policy: AdmissionPolicy,
-    domain: str,
+    effective: EffectiveState, actual: node_pb2.ActualState, supply_policy: AdmissionPolicy, domain: str
 ) -> RenderedSpec:
     """Builds the spec to deliver to a node in `domain`, withholding any component that fails a safety check.
 
@@ -58,9 +55,7 @@ def render(
     if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
         running_versions = {state.name: state.version for state in actual.components}
         for name, spec in list(components.items()):
-            if not (
-                reason := why_version_unverified(name, spec.target_version, supply_policy, domain)
-            ):
+            if not (reason := why_version_unverified(name, spec.target_version, supply_policy, domain)):
                 continue
             if running_versions.get(name) == spec.target_version:
                 # The configuration was written for the running version, so it is still safe to deliver.
@@ -72,9 +67,7 @@ def render(
     return RenderedSpec(components, guarded_components)
 
 
-def why_version_unverified(
-    component: str, version: str, supply_policy: AdmissionPolicy, domain: str
-) -> str:
+def why_version_unverified(component: str, version: str, supply_policy: AdmissionPolicy, domain: str) -> str:
     """Returns an explanation if the supply policy of `domain` blocks a version, or else an empty string."""
     if supply_policy.admits(domain, version, component):
         return ""
@@ -114,9 +107,7 @@ def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentStat
     )
 
 
-def is_configuration_withdrawn(
-    spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState
-) -> bool:
+def is_configuration_withdrawn(spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState) -> bool:
     """Returns whether a component must get an empty configuration because only its version is still declared."""
     has_only_version = bool(spec.target_version) and not spec.HasField("configuration")
     return has_only_version and state.configuration_was_declared

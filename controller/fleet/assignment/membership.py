@@ -33,13 +33,7 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, committed_state, exists
 from federation.events.incarnations import FIRST_INCARNATION
-from federation.writes.placement import (
-    can_repeat_arrival,
-    find_lost_arrival,
-    move_node,
-    repeat_arrival,
-    undo_move,
-)
+from federation.writes.placement import can_repeat_arrival, find_lost_arrival, move_node, repeat_arrival, undo_move
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -64,9 +58,7 @@ def reassign_on_change(
         return
     assignments = Assignments(proposal, domain)
     old_node, is_new = assignments.read_node(subject), not exists(proposal, domain, subject)
-    selection = {
-        policy: _selection_flags(old_node, policy, old_node) for policy in assignments.staged
-    }
+    selection = {policy: _selection_flags(old_node, policy, old_node) for policy in assignments.staged}
     is_running = not is_new and bool(old_node.report.actual.ByteSize())
     old_policies = old_node.effective.policies if is_running else ()
     yield
@@ -114,9 +106,7 @@ def repeat_lost_arrival(proposal: Proposal, subject: str) -> None:
     if (move := find_lost_arrival(proposal.state, subject)) is not None:
         placement = move.body()
         if can_repeat_arrival(proposal.state, move):
-            assignment = _get_assignment_after_move(
-                proposal, subject, placement.moved_from_domain, placement.domain
-            )
+            assignment = _get_assignment_after_move(proposal, subject, placement.moved_from_domain, placement.domain)
             repeat_arrival(proposal, move, assignment)
         else:
             undo_move(proposal, move)
@@ -138,12 +128,7 @@ def get_assignment_after_reparenting(
 
 
 def _get_assignment_after_move(
-    state_view: StateView,
-    subject: str,
-    old_domain: str,
-    new_domain: str,
-    *,
-    is_successor: bool = False,
+    state_view: StateView, subject: str, old_domain: str, new_domain: str, *, is_successor: bool = False
 ) -> Assignment | None:
     """Returns a node's assignment after it moves to `new_domain`, or None if the assignment is unchanged."""
     old_node = Assignments(state_view, old_domain).read_node(subject)
@@ -166,12 +151,8 @@ def _get_assignment_after_move(
         common_domains |= {old_domain, new_domain}
     for policy in [name for name in record.pins if owner_domain(name) not in common_domains]:
         del record.pins[policy]
-    drop_steps(
-        record, lambda step: not step.command_id and owner_domain(step.source) not in common_domains
-    )
-    added_policies = [
-        policy for policy in node.assignments.staged if owner_domain(policy) not in common_domains
-    ]
+    drop_steps(record, lambda step: not step.command_id and owner_domain(step.source) not in common_domains)
+    added_policies = [policy for policy in node.assignments.staged if owner_domain(policy) not in common_domains]
     pin_stable(node, added_policies)
     for policy, history in old_node.assignments.histories.items():
         if policy in node.assignments.histories and any(
@@ -222,31 +203,22 @@ def _replace_unknown_pins(node: AssignedNode, policies: Iterable[str]) -> None:
 def _rename_policies(record: Assignment, source: str, successor: str) -> None:
     """Updates pins and steps to refer to the policies' copies in the successor domain. Revision IDs do not change."""
     old_prefix, new_prefix = f"domains/{source}/policies/", f"domains/{successor}/policies/"
-    pins = {
-        policy.replace(old_prefix, new_prefix): revision for policy, revision in record.pins.items()
-    }
+    pins = {policy.replace(old_prefix, new_prefix): revision for policy, revision in record.pins.items()}
     record.pins.clear()
     record.pins.update(pins)
     for step in record.steps:
         step.source = step.source.replace(old_prefix, new_prefix)
 
 
-def _find_additions(
-    old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]
-) -> list[str]:
+def _find_additions(old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]) -> list[str]:
     """Returns the names of the policies that start to apply to a node, unless they replace one that stops applying.
 
     A replacement must take effect at once. Otherwise, the node would first restart with the values that the old policy
     had hidden, such as a default password.
     """
-    old_names, new_names = (
-        {policy.name for policy in each} for each in (old_policies, new_policies)
-    )
+    old_names, new_names = ({policy.name for policy in each} for each in (old_policies, new_policies))
     released_components = {
-        name
-        for policy in old_policies
-        if policy.name not in new_names
-        for name in policy.spec.components
+        name for policy in old_policies if policy.name not in new_names for name in policy.spec.components
     }
     return [
         policy.name
@@ -267,7 +239,4 @@ def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) ->
         for revision in (old_node.pinned_revision(policy), id_or_empty(history.target))
         if old_node.is_at_revision(policy, revision)
     ]
-    return [
-        node.is_selected_by(policy, revision)
-        for revision in (*old_revisions, id_or_empty(history.stable))
-    ]
+    return [node.is_selected_by(policy, revision) for revision in (*old_revisions, id_or_empty(history.stable))]

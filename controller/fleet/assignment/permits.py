@@ -83,10 +83,7 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
     names = set(config.components) - _find_step_components(node)
     if not names:
         return {}
-    differing_names, failed_names = (
-        _find_differing_components(node, names),
-        _find_failed_components(node),
-    )
+    differing_names, failed_names = (_find_differing_components(node, names), _find_failed_components(node))
     unapplied_names, changes = node.unapplied_components(), {}
     spec = NODE_SPEC.read(node.facts, node.domain, node.subject) or node_pb2.NodeSpec()
     # Templates can read the labels, so they are part of the target.
@@ -153,12 +150,7 @@ def find_recheck_ms(permit: ChangePermit, now_ms: int) -> int | None:
 
 
 def is_permit_outdated(
-    state_view: StateView,
-    find_nodes: FindLabelledNodes,
-    domain: str,
-    node: str,
-    changes: Changes,
-    now_ms: int,
+    state_view: StateView, find_nodes: FindLabelledNodes, domain: str, node: str, changes: Changes, now_ms: int
 ) -> bool:
     """Returns whether a node's permit may have to be granted, withdrawn or returned.
 
@@ -171,9 +163,7 @@ def is_permit_outdated(
     return _can_release(state_view, domain, node, changes, now_ms)
 
 
-def _without_postponed_changes(
-    state_view: StateView, domain: str, node: str
-) -> ChangePermit | None:
+def _without_postponed_changes(state_view: StateView, domain: str, node: str) -> ChangePermit | None:
     """Returns a node's permit without the changes that a hook is postponing, or None if it covers no such change."""
     permit = read_permit(state_view, domain, node)
     if not permit.HasField("grant_time"):
@@ -188,8 +178,7 @@ def _without_postponed_changes(
     permit.components.clear()
     if any(drain.is_for_command for drain in drains):
         deliveries = (
-            get_delivery(state_view, DeliveryTarget(domain, command_id, node))
-            for command_id in permit.command_ids
+            get_delivery(state_view, DeliveryTarget(domain, command_id, node)) for command_id in permit.command_ids
         )
         # A node runs its commands in order, so the hook is postponing the oldest one without an answer.
         unanswered = [
@@ -201,9 +190,7 @@ def _without_postponed_changes(
     return permit if permit != read_permit(state_view, domain, node) else None
 
 
-def _can_release(
-    state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int
-) -> bool:
+def _can_release(state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int) -> bool:
     """Returns whether a node holds a permit that it no longer needs. `changes` are those that it has not made yet."""
     permit, subject = read_permit(state_view, domain, node), f"nodes/{node}"
     link = LINK_STATE.read(state_view, domain, subject) if permit.HasField("grant_time") else None
@@ -222,9 +209,7 @@ def _can_release(
     )
     # The node must have had time to report a change that it has started. A time in the future was written by a leader
     # whose clock was ahead, and must not block the group.
-    elapsed_ms = min(
-        abs(now_ms - time.ToMilliseconds()) for time in (permit.grant_time, link.since)
-    )
+    elapsed_ms = min(abs(now_ms - time.ToMilliseconds()) for time in (permit.grant_time, link.since))
     return elapsed_ms >= (IDLE_TIMEOUT_MS if is_unfinished else REACTION_MS)
 
 
@@ -248,12 +233,7 @@ class PermitDrafter:
         self._statuses: dict[Group, GroupStatus] = {}
 
     def update(
-        self,
-        domain: str,
-        node: str,
-        changes: Changes,
-        excepted_groups: Collection[str],
-        now_ms: int,
+        self, domain: str, node: str, changes: Changes, excepted_groups: Collection[str], now_ms: int
     ) -> list[str]:
         """Requests a permit for the changes that a node has yet to make, or withdraws or returns the node's permit.
 
@@ -306,9 +286,7 @@ class PermitDrafter:
         status = self._statuses[group]
         if not (status.allows_change(node) or group.name in excepted_groups):
             return [node, *status.unavailable]
-        why = status.unavailable.get(node) or Unavailability(
-            "is being changed", may_be_serving=True
-        )
+        why = status.unavailable.get(node) or Unavailability("is being changed", may_be_serving=True)
         status.unavailable[node] = why._replace(is_change=True)
         permit = read_permit(proposal, domain, node)
         set_time(permit.grant_time, proposal.wall_ms)
@@ -332,9 +310,7 @@ class PermitDrafter:
         return {
             command_id
             for command_id in permit.command_ids
-            if get_delivery_state(
-                self._proposal, get_delivery_key(DeliveryTarget(domain, command_id, node))
-            )
+            if get_delivery_state(self._proposal, get_delivery_key(DeliveryTarget(domain, command_id, node)))
             in (command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED)
         }
 
@@ -346,11 +322,7 @@ class PermitDrafter:
 def _find_differing_components(node: AssignedNode, names: Iterable[str]) -> set[str]:
     """Returns the components that the node would change if it received their specs."""
     drifts = file_drifts(
-        node.assignments.supply_policy,
-        node.domain,
-        node.subject,
-        node.effective.desired,
-        node.report.actual,
+        node.assignments.supply_policy, node.domain, node.subject, node.effective.desired, node.report.actual
     )
     expected_states = node.expected_components(node.rendered, names)
     return {name for name, _ in drifts} | {

@@ -6,13 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
-from controller.fleet.assignment.states import (
-    AWAITING_RESULT,
-    IN_PROGRESS,
-    UNAVAILABLE,
-    UNSUCCESSFUL_PHASES,
-    StepPhase,
-)
+from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.state_view import StateView, committed_state
@@ -50,9 +44,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     siblings = state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
         return _normalize_states(siblings[0].body()) if siblings else Assignment()
-    records = [
-        write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))
-    ]
+    records = [write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))]
     merged_record = Assignment(generation=max(record.generation for record in records))
     latest_steps: dict[str, Step] = {}
     for record in records:
@@ -60,9 +52,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
         merged_record.replaced_steps.MergeFrom(record.replaced_steps)
         for source in {*record.pins, *(step.source for step in record.steps)}:
             step = find_step(record, source)
-            if source in latest_steps and (
-                step is None or _recency_key(step) < _recency_key(latest_steps[source])
-            ):
+            if source in latest_steps and (step is None or _recency_key(step) < _recency_key(latest_steps[source])):
                 continue
             if step is not None:
                 latest_steps[source] = step
@@ -92,9 +82,7 @@ def is_revision_known(state_view: StateView, policy: str, revision_id: str) -> b
     return state_view.winner(Key(rollout.owner, rollout.subject, POLICY_REVISION)) is not None
 
 
-def has_revoked_writer(
-    state_view: StateView, domain: str, subject: str, record: Assignment
-) -> bool:
+def has_revoked_writer(state_view: StateView, domain: str, subject: str, record: Assignment) -> bool:
     """Returns whether the unknown revisions in a node's assignment may be the invention of a revoked controller."""
     restrictions = committed_state(state_view).validity.restrictions
     return any(
@@ -103,9 +91,7 @@ def has_revoked_writer(
     )
 
 
-def update_earlier_writers(
-    state_view: StateView, domain: str, subject: str, record: Assignment
-) -> None:
+def update_earlier_writers(state_view: StateView, domain: str, subject: str, record: Assignment) -> None:
     """Records the stored assignment's writers in its successor `record`, if that names an unknown revision."""
     if all(is_revision_known(state_view, *named) for named in list_named_revisions(record)):
         record.ClearField("earlier_writers")
@@ -114,9 +100,7 @@ def update_earlier_writers(
         record.earlier_writers.update(_keep_earliest(writers))
 
 
-def iter_writers(
-    state_view: StateView, domain: str, subject: str, record: Assignment
-) -> Iterator[tuple[str, str]]:
+def iter_writers(state_view: StateView, domain: str, subject: str, record: Assignment) -> Iterator[tuple[str, str]]:
     """Yields the controller and incarnation of each writer that may have added an unknown revision to `record`."""
     yield from record.earlier_writers.items()
     for write in state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT)):
@@ -141,13 +125,7 @@ def _recency_key(step: Step) -> tuple[int, int, str]:
 
 
 def write_assignment(
-    proposal: Proposal,
-    domain: str,
-    subject: str,
-    record: Assignment,
-    principal: str,
-    *,
-    unconfirmed: bool = False,
+    proposal: Proposal, domain: str, subject: str, record: Assignment, principal: str, *, unconfirmed: bool = False
 ) -> None:
     """Increments the generation of `record`, and adds the record to the proposal as the node's assignment."""
     record.generation = min(record.generation + 1, LAST_GENERATION)
@@ -156,9 +134,7 @@ def write_assignment(
         open_ids = {step.id for step in record.steps if step.state in AWAITING_RESULT}
         for step_id in record.replaced_steps.keys() - open_ids:
             del record.replaced_steps[step_id]
-    proposal.write(
-        domain, subject, NODE_ASSIGNMENT, record, principal=principal, unconfirmed=unconfirmed
-    )
+    proposal.write(domain, subject, NODE_ASSIGNMENT, record, principal=principal, unconfirmed=unconfirmed)
 
 
 def owner_domain(source: str) -> str:
@@ -185,11 +161,7 @@ def find_step_in_progress(record: Assignment) -> Step | None:
 
 def open_steps(record: Assignment) -> list[Step]:
     """Returns the policy steps whose components must still be delivered, oldest first."""
-    return [
-        step
-        for step in record.steps
-        if step.state in UNAVAILABLE and not (step.has_succeeded or step.command_id)
-    ]
+    return [step for step in record.steps if step.state in UNAVAILABLE and not (step.has_succeeded or step.command_id)]
 
 
 def is_withdrawable(step: Step) -> bool:
@@ -255,10 +227,7 @@ def get_assignment_cache_key(record: Assignment) -> bytes:
     for step in record.steps:
         if step.state not in ON_TRACK and step.components:
             inputs.steps.add(
-                source=step.source,
-                state=step.state,
-                components=step.components,
-                local_retries=step.local_retries,
+                source=step.source, state=step.state, components=step.components, local_retries=step.local_retries
             )
     return inputs.SerializeToString(deterministic=True)
 

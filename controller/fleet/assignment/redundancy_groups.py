@@ -21,18 +21,8 @@ from controller.fleet.assignment.states import BROKEN_PHASES, IN_PROGRESS
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.domain_rules import path_to
-from controller.fleet.lifecycle.stages import (
-    COMMAND_ONLY_STAGES,
-    LifecycleStage,
-    get_lifecycle_stage,
-)
-from controller.fleet.state_view import (
-    StateView,
-    exists,
-    find_node_placement,
-    get_authority_table,
-    summarize_names,
-)
+from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, LifecycleStage, get_lifecycle_stage
+from controller.fleet.state_view import StateView, exists, find_node_placement, get_authority_table, summarize_names
 from federation.events.aspects import CHANGE_PERMIT, DOMAIN_SPEC, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1.assignment_pb2 import ChangePermit
@@ -161,9 +151,7 @@ def find_group_rule(state_view: StateView, domain: str) -> GroupRule | None:
     return None
 
 
-def find_group(
-    state_view: StateView, rule: GroupRule | None, domain: str, node: str
-) -> Group | None:
+def find_group(state_view: StateView, rule: GroupRule | None, domain: str, node: str) -> Group | None:
     """Returns the group of the node with the ID `node`, or None if it has none. `rule` is its domain's rule."""
     spec = NODE_SPEC.read(state_view, domain, f"nodes/{node}") if rule else None
     if rule is None or spec is None or not (name := spec.labels.get(rule.label)):
@@ -171,9 +159,7 @@ def find_group(
     return Group(rule, name, delivering_controller(get_authority_table(state_view), domain))
 
 
-def read_group_status(
-    state_view: StateView, group: Group, find_nodes: FindLabelledNodes
-) -> GroupStatus:
+def read_group_status(state_view: StateView, group: Group, find_nodes: FindLabelledNodes) -> GroupStatus:
     """Reads the availability of every member of a group. Retired nodes are not members."""
     status = GroupStatus(group, set(), {}, {})
     for node in find_nodes(group.rule.label, group.name):
@@ -194,11 +180,7 @@ def read_group_status(
 
 
 def find_blocking_group(
-    state_view: StateView,
-    find_nodes: FindLabelledNodes,
-    domain: str,
-    node: str,
-    excepted_groups: Container[str] = (),
+    state_view: StateView, find_nodes: FindLabelledNodes, domain: str, node: str, excepted_groups: Container[str] = ()
 ) -> GroupStatus | None:
     """Returns the status of a node's group if the group does not allow a change of the node, or else None.
 
@@ -236,9 +218,7 @@ def find_unavailability(facts: MemberFacts) -> Unavailability | None:
     else:
         return None
     is_down = facts.has_broken_step or (facts.has_failed and not facts.has_serving_component)
-    return Unavailability(
-        reason, is_change=is_change, may_be_serving=not is_down, has_failed=facts.has_failed
-    )
+    return Unavailability(reason, is_change=is_change, may_be_serving=not is_down, has_failed=facts.has_failed)
 
 
 def has_serving_component(actual: node_pb2.ActualState) -> bool:
@@ -282,9 +262,7 @@ def _is_draining(report: LatestReport) -> bool:
     return any(component.HasField("drain") for component in report.actual.components)
 
 
-def _read_unavailability(
-    state_view: StateView, domain: str, node: str, stage: LifecycleStage
-) -> Unavailability | None:
+def _read_unavailability(state_view: StateView, domain: str, node: str, stage: LifecycleStage) -> Unavailability | None:
     """Applies `find_unavailability` to a node's records, and adds the details of a change in progress."""
     subject = f"nodes/{node}"
     report = read_latest_report(state_view, domain, subject)

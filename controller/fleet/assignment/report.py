@@ -17,11 +17,7 @@ from souverix.v1 import node_pb2
 
 _UNREPORTED = node_pb2.ComponentState()
 
-_FAILED_UPDATE_STATES = (
-    node_pb2.UPDATE_STATE_ROLLED_BACK,
-    node_pb2.UPDATE_STATE_FAILED,
-    node_pb2.UPDATE_STATE_STUCK,
-)
+_FAILED_UPDATE_STATES = (node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED, node_pb2.UPDATE_STATE_STUCK)
 
 
 class LatestReport(NamedTuple):
@@ -48,9 +44,7 @@ class LatestReport(NamedTuple):
         """Returns whether a component still runs the last spec that it received, or has never received one."""
         state = self.get_component_state(name)
         if not state.applied_spec_digest:
-            return not (
-                state.version_was_declared or state.configuration_was_declared or state.updates
-            )
+            return not (state.version_was_declared or state.configuration_was_declared or state.updates)
         # Only the spec's digest is known, and the spec may have left any of these values undeclared.
         values = (state.version, state.config_hash, get_reported_updater(self.actual, name))
         return any(
@@ -79,9 +73,7 @@ class LatestReport(NamedTuple):
             expected.config_hash = compute_configuration_hash(spec.configuration)
         if spec.updater or not self.is_missing(name):
             return expected
-        stores_configuration = (
-            self.actual.stores_documents or self.get_component_state(name).is_unmanaged
-        )
+        stores_configuration = self.actual.stores_documents or self.get_component_state(name).is_unmanaged
         is_configuration_only = expected.config_hash and not expected.version
         return expected if stores_configuration and is_configuration_only else None
 
@@ -118,9 +110,7 @@ def _digest_spec_values(version: str, config_hash: str, updater: str) -> str:
 
 def list_failed_targets(component: node_pb2.ComponentState) -> list[tuple[str, str]]:
     """Returns, in order, each version and configuration hash whose latest reported update has failed."""
-    states = {
-        (update.version, update.config_hash): update.state for update in reversed(component.updates)
-    }
+    states = {(update.version, update.config_hash): update.state for update in reversed(component.updates)}
     return sorted(target for target, state in states.items() if state in _FAILED_UPDATE_STATES)
 
 

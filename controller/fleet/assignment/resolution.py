@@ -7,11 +7,7 @@ from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import (
-    format_platform,
-    read_node_platform,
-    select_content,
-)
+from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from controller.fleet.supply.releases import NodeRelease, build_node_release
 from souverix.v1 import artifact_pb2, release_pb2
 
@@ -39,16 +35,12 @@ def resolve_node_release(
     artifacts = supply_policy.release_artifacts(domain, version, component)
     claim = index.claim(domain, version, component)
     if claim is not None:
-        if claim.domain != index.path(domain)[0] or index.dispute_reason(
-            domain, version, component
-        ):
+        if claim.domain != index.path(domain)[0] or index.dispute_reason(domain, version, component):
             declared_in = _declaring_domain(supply_policy, domain, subject, component, version)
             if claim.domain not in index.path(declared_in):
                 if supply_policy.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
                     return None
-                return _rejected_release(
-                    f"domain {declared_in} declares version {version}, but has no artifact for it"
-                )
+                return _rejected_release(f"domain {declared_in} declares version {version}, but has no artifact for it")
             if reason := index.dispute_reason(declared_in, version, component):
                 return _rejected_release(reason)
         if not artifacts:
@@ -56,20 +48,14 @@ def resolve_node_release(
     if not artifacts:
         return None
     has_platforms = bool(artifacts[0].write.body().platforms)
-    platform = (
-        read_node_platform(state_view, domain, subject) if has_platforms else release_pb2.Platform()
-    )
+    platform = read_node_platform(state_view, domain, subject) if has_platforms else release_pb2.Platform()
     for artifact in artifacts:
         if (content := select_content(artifact.write.body(), platform)) is not None:
             return build_node_release(supply_policy, domain, artifact, content)
     release = build_node_release(supply_policy, domain, artifacts[0], None)
-    supported_platforms = ", ".join(
-        format_platform(content.platform) for content in release.spec.platforms
-    )
+    supported_platforms = ", ".join(format_platform(content.platform) for content in release.spec.platforms)
     node_description = (
-        f"is {format_platform(platform)}"
-        if platform.architecture
-        else "has not reported its architecture"
+        f"is {format_platform(platform)}" if platform.architecture else "has not reported its architecture"
     )
     return release._replace(
         rejection=f"{release.artifact} supports only {supported_platforms}, but this node {node_description}"
@@ -81,9 +67,7 @@ def _rejected_release(reason: str) -> NodeRelease:
     return NodeRelease("", spec, verdict, is_verified=False, content=None, rejection=reason)
 
 
-def _declaring_domain(
-    supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
-) -> str:
+def _declaring_domain(supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str) -> str:
     """Returns the domain of the policy that declares a node's version, or else the node's own domain."""
     node = Assignments(supply_policy.state_view, domain, supply_policy).read_node(subject)
     field = GovernedField(VERSION_FIELD, component)

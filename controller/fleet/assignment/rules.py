@@ -6,12 +6,7 @@ from controller.fleet.revisions.history import PolicyHistory, Revision
 
 
 def choose_revision(
-    history: PolicyHistory,
-    pinned_id: str,
-    *,
-    is_pin_aborted: bool,
-    is_wave_open: bool,
-    needs_repair: bool,
+    history: PolicyHistory, pinned_id: str, *, is_pin_aborted: bool, is_wave_open: bool, needs_repair: bool
 ) -> str:
     """Returns the ID of the revision that may be assigned to a node now, or an empty string for none.
 

@@ -37,9 +37,7 @@ class StepObservation(enum.Enum):
     ALREADY_FAILED = "the component had already failed before this update"
     DONE = "the node ran the command successfully"
     NOT_DONE = "the node did not complete the command"
-    RESULT_LOST = (
-        "the command result was lost when the node was moved or the controller was restored"
-    )
+    RESULT_LOST = "the command result was lost when the node was moved or the controller was restored"
     UNHEALTHY = "the node is not healthy"
     OVERDUE = "timed out waiting for the node to report a result"
     TARGET_LOST = "the node has drifted since it was updated"
@@ -51,25 +49,13 @@ class StepObservation(enum.Enum):
 _SOAKING = Transition(StepPhase.SOAKING, "a failure can appear after the update has succeeded")
 _REPAIRED = Transition(StepPhase.SOAKING, "the node was repaired or reconnected late")
 _RECOVERED = Transition(StepPhase.SUCCEEDED, "the node had already completed its soak time")
-_FAILED = Transition(
-    StepPhase.FAILED, "the revision stays assigned, and only a retry repeats the update"
-)
-_INCONCLUSIVE = Transition(
-    StepPhase.INCONCLUSIVE, "the update counts as neither a success nor a failure"
-)
-_FAILURE_IGNORED = Transition(
-    StepPhase.FAILURE_IGNORED, "the failure does not count against the revision"
-)
-_DRIFTED = Transition(
-    StepPhase.DRIFTED, "the revision stays assigned, so the difference is reported as drift"
-)
+_FAILED = Transition(StepPhase.FAILED, "the revision stays assigned, and only a retry repeats the update")
+_INCONCLUSIVE = Transition(StepPhase.INCONCLUSIVE, "the update counts as neither a success nor a failure")
+_FAILURE_IGNORED = Transition(StepPhase.FAILURE_IGNORED, "the failure does not count against the revision")
+_DRIFTED = Transition(StepPhase.DRIFTED, "the revision stays assigned, so the difference is reported as drift")
 _STUCK = Transition(StepPhase.STUCK, "the node counts against `maxUnavailable` until it is healthy")
-_SILENT = Transition(
-    StepPhase.SILENT, "the node may be down, so it still counts against `maxUnavailable`"
-)
-_DRAINING = Transition(
-    StepPhase.DRAINING, "the node keeps its slot, but `nodeTimeout` does not run"
-)
+_SILENT = Transition(StepPhase.SILENT, "the node may be down, so it still counts against `maxUnavailable`")
+_DRAINING = Transition(StepPhase.DRAINING, "the node keeps its slot, but `nodeTimeout` does not run")
 
 TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.UPDATING, StepObservation.TARGET_RUNNING): _SOAKING,
@@ -82,9 +68,7 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.UPDATING, StepObservation.UNHEALTHY): _STUCK,
     (StepPhase.UPDATING, StepObservation.OVERDUE): _SILENT,
     (StepPhase.UPDATING, StepObservation.POSTPONED): _DRAINING,
-    (StepPhase.DRAINING, StepObservation.DRAIN_ENDED): Transition(
-        StepPhase.UPDATING, "`nodeTimeout` starts again"
-    ),
+    (StepPhase.DRAINING, StepObservation.DRAIN_ENDED): Transition(StepPhase.UPDATING, "`nodeTimeout` starts again"),
     (StepPhase.DRAINING, StepObservation.OVERDUE): _SILENT,
     (StepPhase.SOAKING, StepObservation.SOAKED): Transition(
         StepPhase.SUCCEEDED, "the node no longer counts against `maxUnavailable`"
@@ -124,14 +108,10 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
 }
 
 #: States in which no other policy or job may start a step on the node.
-IN_PROGRESS: Final[frozenset[int]] = frozenset(
-    {StepPhase.DRAINING, StepPhase.UPDATING, StepPhase.SOAKING}
-)
+IN_PROGRESS: Final[frozenset[int]] = frozenset({StepPhase.DRAINING, StepPhase.UPDATING, StepPhase.SOAKING})
 
 #: States in which the node has reported no result for the step.
-AWAITING_RESULT: Final[frozenset[int]] = frozenset(
-    {StepPhase.DRAINING, StepPhase.UPDATING, StepPhase.SILENT}
-)
+AWAITING_RESULT: Final[frozenset[int]] = frozenset({StepPhase.DRAINING, StepPhase.UPDATING, StepPhase.SILENT})
 
 #: States in which the node is, or may be, down because of the step.
 BROKEN_PHASES: Final[frozenset[int]] = frozenset({StepPhase.SILENT, StepPhase.STUCK})
@@ -140,9 +120,7 @@ BROKEN_PHASES: Final[frozenset[int]] = frozenset({StepPhase.SILENT, StepPhase.ST
 UNAVAILABLE: Final = IN_PROGRESS | BROKEN_PHASES
 
 #: States that count as a failure.
-UNSUCCESSFUL_PHASES: Final[frozenset[int]] = frozenset(
-    {StepPhase.FAILED, StepPhase.STUCK, StepPhase.DRIFTED}
-)
+UNSUCCESSFUL_PHASES: Final[frozenset[int]] = frozenset({StepPhase.FAILED, StepPhase.STUCK, StepPhase.DRIFTED})
 
 #: Final states that count as neither a success nor a failure.
 NO_VERDICT: Final[frozenset[int]] = frozenset({StepPhase.INCONCLUSIVE, StepPhase.FAILURE_IGNORED})

@@ -25,11 +25,7 @@ from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
-from souverix.internal.v1.assignment_pb2 import (
-    STEP_STATE_SUCCEEDED,
-    STEP_STATE_UPDATING,
-    StepComponent,
-)
+from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED, STEP_STATE_UPDATING, StepComponent
 
 
 class StartResult(enum.Enum):
@@ -45,14 +41,7 @@ class StartResult(enum.Enum):
 
 
 def start_step(
-    node: AssignedNode,
-    policy: str,
-    revision: str,
-    *,
-    wave: int,
-    is_wave_by_id: bool,
-    has_free_slot: bool,
-    now_ms: int,
+    node: AssignedNode, policy: str, revision: str, *, wave: int, is_wave_by_id: bool, has_free_slot: bool, now_ms: int
 ) -> StartResult:
     """Pins a revision of a staged policy, and starts an update step if the node must be updated.
 
@@ -75,9 +64,7 @@ def start_step(
     ):
         return StartResult.NOTHING
     last_step = find_step(node.record, policy) or Step()
-    in_flight = [
-        component.name for component in last_step.components if last_step.state in IN_PROGRESS
-    ]
+    in_flight = [component.name for component in last_step.components if last_step.state in IN_PROGRESS]
     components = node.find_components_to_update(policy, revision, in_flight)
     history = node.assignments.histories[policy]
     if not components:
@@ -85,22 +72,14 @@ def start_step(
         last_step.local_retries = history.local_retries
         if in_flight and node.expected_components(node.rendered, in_flight):
             # The update in progress has the same spec, so its result applies to the new revision.
-            last_step.revision, last_step.wave, last_step.is_wave_by_id = (
-                revision,
-                wave,
-                is_wave_by_id,
-            )
+            last_step.revision, last_step.wave, last_step.is_wave_by_id = (revision, wave, is_wave_by_id)
         return StartResult.PINNED
     has_slot = last_step.state in UNAVAILABLE
     if not (has_slot or has_free_slot):
         return StartResult.NOTHING
     pinned_id = node.pinned_revision(policy)
     pinned_revision = node.assignments.revision(policy, pinned_id)
-    is_rollback = (
-        pinned_revision is not None
-        and pinned_revision.is_aborted
-        and revision == id_or_empty(history.stable)
-    )
+    is_rollback = pinned_revision is not None and pinned_revision.is_aborted and revision == id_or_empty(history.stable)
     is_unfinished = last_step.revision == pinned_id and not last_step.has_succeeded
     _record_health(node, policy, components, last_step)
     step = Step(
@@ -110,9 +89,7 @@ def start_step(
         wave=wave,
         is_wave_by_id=is_wave_by_id,
         known_report_time=node.report.actual.report_time,
-        components=_sort_components(
-            components, history.strategy.component_order, reverse=is_rollback
-        ),
+        components=_sort_components(components, history.strategy.component_order, reverse=is_rollback),
         is_urgent=is_rollback and has_slot,
         local_retries=history.local_retries,
     )
@@ -150,17 +127,9 @@ def start_job_step(
         return step.expire_time.ToMilliseconds() == expire_ms and not is_retried
 
     last_step = find_step(node.record, job)
-    if (
-        find_step_in_progress(node.record)
-        or node.blocker
-        or (last_step is not None and is_done(last_step))
-    ):
+    if find_step_in_progress(node.record) or node.blocker or (last_step is not None and is_done(last_step)):
         return StartResult.NOTHING
-    if (
-        last_step is None
-        and (former_step := _find_step_in_former_domain(node, job))
-        and is_done(former_step)
-    ):
+    if last_step is None and (former_step := _find_step_in_former_domain(node, job)) and is_done(former_step):
         node.record.steps.append(former_step)
         return StartResult.PINNED
     step = Step(
@@ -196,9 +165,7 @@ def _add_step(node: AssignedNode, step: Step, now_ms: int) -> StartResult:
         replaced_steps[step.id].CopyFrom(replaced_step)
     set_time(step.start_time, now_ms)
     set_time(step.update_time, now_ms)
-    drop_steps(
-        node.record, lambda old: old.source == step.source or _is_obsolete(node, old, now_ms)
-    )
+    drop_steps(node.record, lambda old: old.source == step.source or _is_obsolete(node, old, now_ms))
     node.record.steps.append(step)
     return StartResult.KEPT_SLOT if has_slot else StartResult.TOOK_SLOT
 
@@ -213,23 +180,16 @@ def _is_obsolete(node: AssignedNode, step: Step, now_ms: int) -> bool:
     return history is None or (history.spec is None and history.stable is history.latest)
 
 
-def _record_health(
-    node: AssignedNode, policy: str, components: Sequence[StepComponent], last_step: Step
-) -> None:
+def _record_health(node: AssignedNode, policy: str, components: Sequence[StepComponent], last_step: Step) -> None:
     """Records each component's health from before this policy started to update it."""
     previous_components = {
-        component.name: component
-        for component in last_step.components
-        if last_step.state in UNAVAILABLE
+        component.name: component for component in last_step.components if last_step.state in UNAVAILABLE
     }
     failure_sources = node.failed_components()
     for component in components:
         state = node.report.get_component_state(component.name)
         if previous := previous_components.get(component.name):
-            component.known_health, component.had_failed = (
-                previous.known_health,
-                previous.had_failed,
-            )
+            component.known_health, component.had_failed = (previous.known_health, previous.had_failed)
             continue
         has_rejected_spec = has_rolled_back(state) and not node.report.matches_all(
             node.expected_components(node.rendered, [component.name])
@@ -244,9 +204,7 @@ def _sort_components(
 ) -> list[StepComponent]:
     positions = {name: index for index, name in enumerate(order)}
     return sorted(
-        components,
-        key=lambda component: (positions.get(component.name, len(order)), component.name),
-        reverse=reverse,
+        components, key=lambda component: (positions.get(component.name, len(order)), component.name), reverse=reverse
     )
 
 

@@ -8,18 +8,8 @@ from typing import Final, NamedTuple, cast
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.draining import check_constraints, check_may_start, undo_step
-from controller.fleet.assignment.record import (
-    Assignment,
-    Step,
-    find_step_in_progress,
-    is_withdrawable,
-)
-from controller.fleet.assignment.redundancy_groups import (
-    FindLabelledNodes,
-    find_group,
-    find_group_rule,
-    read_permit,
-)
+from controller.fleet.assignment.record import Assignment, Step, find_step_in_progress, is_withdrawable
+from controller.fleet.assignment.redundancy_groups import FindLabelledNodes, find_group, find_group_rule, read_permit
 from controller.fleet.assignment.states import (
     AWAITING_RESULT,
     TRANSITIONS,
@@ -48,10 +38,7 @@ MAX_DETAIL_LENGTH: Final = 400
 HEARTBEAT_RECHECK_MS: Final = 2_000
 
 #: The modes in which a node's report is up to date.
-_CONNECTED_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
-)
+_CONNECTED_MODES = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
 
 _STARTS_SOAK = (StepObservation.TARGET_RUNNING, StepObservation.DONE)
 
@@ -112,11 +99,7 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
         return True
     is_success = step.state == StepPhase.SUCCEEDED.value
     if step.HasField("expire_time"):
-        job = (
-            read_job(assignments.state_view, step.source, assignments.domain)
-            if is_success
-            else None
-        )
+        job = read_job(assignments.state_view, step.source, assignments.domain) if is_success else None
         return job is not None and job.passed_ms is None and not job.marks.has_abort
     history = assignments.staged.get(step.source)
     target = history.target if history else None
@@ -133,11 +116,7 @@ class _StepTracker:
     """Evaluates one node's steps at one point in time."""
 
     def __init__(
-        self,
-        node: AssignedNode,
-        now_ms: int,
-        has_recent_heartbeat: Callable[[], bool],
-        find_nodes: FindLabelledNodes,
+        self, node: AssignedNode, now_ms: int, has_recent_heartbeat: Callable[[], bool], find_nodes: FindLabelledNodes
     ) -> None:
         self._find_nodes = find_nodes
         self._node, self._report = node, node.report
@@ -156,9 +135,7 @@ class _StepTracker:
                 self._advance(step, self._observe_succeeded(step))
             else:
                 self._advance(step, self._observe_in_progress(step))
-        deadline_ms = min(
-            (time_ms for time_ms in self._deadlines_ms if time_ms > self._now_ms), default=None
-        )
+        deadline_ms = min((time_ms for time_ms in self._deadlines_ms if time_ms > self._now_ms), default=None)
         return StepProgress(record, self._is_changed, deadline_ms)
 
     def _advance(self, step: Step, observation: StepObservation | None) -> None:
@@ -180,9 +157,7 @@ class _StepTracker:
         elif transition.to is StepPhase.SUCCEEDED:
             step.has_succeeded = True
             step.ClearField("reason")
-        elif transition.to in UNSUCCESSFUL_PHASES and (
-            details := self._describe_failure(step, observation)
-        ):
+        elif transition.to in UNSUCCESSFUL_PHASES and (details := self._describe_failure(step, observation)):
             step.reason += f": {details[:MAX_DETAIL_LENGTH]}"
 
     def _observe_in_progress(self, step: Step) -> StepObservation | None:
@@ -195,9 +170,7 @@ class _StepTracker:
                 set_time(time, now_ms)
                 self._is_changed = True
         start_ms = step.start_time.ToMilliseconds()
-        link = (
-            LINK_STATE.read(node.facts, node.domain, node.subject) or connectivity_pb2.LinkState()
-        )
+        link = LINK_STATE.read(node.facts, node.domain, node.subject) or connectivity_pb2.LinkState()
         live_since_ms = link.since.ToMilliseconds() if link.mode in _CONNECTED_MODES else None
         if live_since_ms is not None:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
@@ -213,14 +186,9 @@ class _StepTracker:
         if is_postponed and (live_since_ms is not None or step.state != StepPhase.SILENT.value):
             return StepObservation.POSTPONED
         if step.withdrawal_reason and live_since_ms is not None and self._is_untouched(step):
-            return (
-                None  # The node is about to confirm the withdrawal, so the step must not time out.
-            )
+            return None  # The node is about to confirm the withdrawal, so the step must not time out.
         if not (step.command_id or self._refresh_expectations(step)):
-            evaluation_times = evidence.last_scheduled_connection(step, link) or (
-                now_ms,
-                live_since_ms,
-            )
+            evaluation_times = evidence.last_scheduled_connection(step, link) or (now_ms, live_since_ms)
             if evidence.is_idle(step, report, *evaluation_times):
                 return StepObservation.OVERRIDDEN
         observation = self._observe_report(step, link, live_since_ms)
@@ -229,9 +197,7 @@ class _StepTracker:
             observation = self._observe_command(step, observation, is_live=is_live)
         if step.state == StepPhase.SILENT.value and observation in _STARTS_SOAK and not is_live:
             # A report from before the node went silent does not prove that it has recovered.
-            has_reconnected = (
-                link.last_seen_time.ToMilliseconds() > step.update_time.ToMilliseconds()
-            )
+            has_reconnected = link.last_seen_time.ToMilliseconds() > step.update_time.ToMilliseconds()
             return observation if has_reconnected else None
         return observation
 
@@ -274,9 +240,7 @@ class _StepTracker:
             return False
         # Most nodes start at once, so only the late ones are worth the check.
         timeout_ms = get_limits(step, self._node.assignments).timeout_ms
-        is_late = self._now_ms >= step.start_time.ToMilliseconds() + min(
-            evidence.REACTION_MS, timeout_ms
-        )
+        is_late = self._now_ms >= step.start_time.ToMilliseconds() + min(evidence.REACTION_MS, timeout_ms)
         if not (is_late and self._is_untouched(step)):
             return False
         verdict = check_constraints(self._node, step.source, self._now_ms)
@@ -284,9 +248,7 @@ class _StepTracker:
             self._deadlines_ms.append(verdict.until_ms + 1)
         return bool(verdict.reasons)
 
-    def _observe_offline_drain(
-        self, step: Step, link: connectivity_pb2.LinkState
-    ) -> StepObservation | None:
+    def _observe_offline_drain(self, step: Step, link: connectivity_pb2.LinkState) -> StepObservation | None:
         """Times out a draining node that stays offline, because its update may have started and brought it down."""
         limits = get_limits(step, self._node.assignments)
         offline_ms = max(link.since.ToMilliseconds(), step.update_time.ToMilliseconds())
@@ -294,9 +256,7 @@ class _StepTracker:
         self._deadlines_ms.append(overdue_ms)
         return StepObservation.OVERDUE if self._now_ms >= overdue_ms else None
 
-    def _withdraw_if_needed(
-        self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
-    ) -> bool:
+    def _withdraw_if_needed(self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None) -> bool:
         """Requests, abandons or completes the withdrawal of a postponed step. Returns whether the step is gone."""
         if self._is_cancelled(step, link, live_since_ms):
             undo_step(self._node, step, self._now_ms)
@@ -319,9 +279,7 @@ class _StepTracker:
                 self._deadlines_ms.append(max(verdict.until_ms, self._now_ms) + 1)
         return False
 
-    def _is_cancelled(
-        self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
-    ) -> bool:
+    def _is_cancelled(self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None) -> bool:
         """Returns whether the node has confirmed that it dropped a postponed step without starting it."""
         if step.state not in AWAITING_RESULT:
             return False
@@ -346,9 +304,7 @@ class _StepTracker:
             self._deadlines_ms.append(reaction_ms)
             has_reacted |= self._now_ms >= reaction_ms
         return has_reacted and not (
-            evidence.list_attempt_states(step, self._report)
-            or self._has_started(step)
-            or self._is_postponed(step)
+            evidence.list_attempt_states(step, self._report) or self._has_started(step) or self._is_postponed(step)
         )
 
     # Reports and command results.
@@ -368,10 +324,7 @@ class _StepTracker:
     ) -> StepObservation | None:
         """Evaluates a step against the node's latest report, and schedules the next evaluation."""
         report, now_ms = self._report, self._now_ms
-        limits, has_content_mismatch = (
-            get_limits(step, self._node.assignments),
-            self._has_content_mismatch(step),
-        )
+        limits, has_content_mismatch = (get_limits(step, self._node.assignments), self._has_content_mismatch(step))
         if link.HasField("sync_interval"):
             # Allow for two scheduled connections: one to deliver the update, and one to confirm that the node is
             # healthy.
@@ -400,14 +353,9 @@ class _StepTracker:
             # A drain can outlast the command's lifetime, so only the node's answer counts.
             delivery.state = get_answered_state(delivery) or command_pb2.DELIVERY_STATE_DISPATCHED
         observation = evidence.observe_command(step, delivery, observation, is_live=is_live)
-        is_awaiting_result = step.state != StepPhase.SOAKING.value and observation in (
-            None,
-            StepObservation.OVERDUE,
-        )
+        is_awaiting_result = step.state != StepPhase.SOAKING.value and observation in (None, StepObservation.OVERDUE)
         if is_awaiting_result and is_live and node.domain not in self._list_command_domains(step):
-            result_deadline_ms = (
-                step.start_time.ToMilliseconds() + get_limits(step, node.assignments).timeout_ms
-            )
+            result_deadline_ms = step.start_time.ToMilliseconds() + get_limits(step, node.assignments).timeout_ms
             if self._now_ms >= result_deadline_ms:
                 return StepObservation.RESULT_LOST
             self._deadlines_ms.append(result_deadline_ms)
@@ -420,40 +368,24 @@ class _StepTracker:
         report, record = self._report, self._node.record
         if step.command_id and step != record.steps[-1]:
             return StepObservation.RECOVERED  # The node's health now reflects a later step.
-        if (
-            evidence.is_changing(report)
-            or find_step_in_progress(record)
-            or not self._is_health_known(step)
-        ):
+        if evidence.is_changing(report) or find_step_in_progress(record) or not self._is_health_known(step):
             return None
         if not report.matches_all(step.components):
-            expected_states = self._node.expected_components(
-                self._node.rendered, _get_component_names(step)
-            )
+            expected_states = self._node.expected_components(self._node.rendered, _get_component_names(step))
             if comparable_specs(expected_states) == comparable_specs(step.components):
                 return StepObservation.TARGET_LOST
             # Another policy or an override has since changed the spec, so a new failure is not attributed to this step.
             if evidence.has_failed(step, report):
                 return None
-            return (
-                StepObservation.RECOVERED if self._has_effect(step) else StepObservation.OVERRIDDEN
-            )
+            return StepObservation.RECOVERED if self._has_effect(step) else StepObservation.OVERRIDDEN
         if evidence.has_failed(step, report):
             return StepObservation.UNHEALTHY
-        return (
-            StepObservation.TARGET_LOST
-            if self._has_content_mismatch(step)
-            else StepObservation.RECOVERED
-        )
+        return StepObservation.TARGET_LOST if self._has_content_mismatch(step) else StepObservation.RECOVERED
 
     def _observe_failed(self, step: Step) -> StepObservation | None:
         """Checks whether a failed step has since been repaired, for example by an override of the bad value."""
         node = self._node
-        is_repaired = all(
-            map(
-                node.is_running, node.expected_components(node.rendered, _get_component_names(step))
-            )
-        )
+        is_repaired = all(map(node.is_running, node.expected_components(node.rendered, _get_component_names(step))))
         if not is_repaired or evidence.is_changing(self._report) or self._describe_file_drift(step):
             return None
         return None if evidence.has_failed(step, self._report) else StepObservation.RECOVERED
@@ -501,25 +433,16 @@ class _StepTracker:
             return True  # The step rolls back an unfinished update.
         old_specs = node.render_with(policy, step.previous_revision).components
         new_specs = node.rendered.components
-        return any(
-            name in new_specs and new_specs[name] != old_specs.get(name)
-            for name in _get_component_names(step)
-        )
+        return any(name in new_specs and new_specs[name] != old_specs.get(name) for name in _get_component_names(step))
 
     def _is_health_known(self, step: Step) -> bool:
-        healths = [
-            self._report.get_component_state(name).health for name in _get_component_names(step)
-        ]
-        reported_healths = [health for health in healths if health] or [
-            self._report.actual.runtime.health
-        ]
+        healths = [self._report.get_component_state(name).health for name in _get_component_names(step)]
+        reported_healths = [health for health in healths if health] or [self._report.actual.runtime.health]
         return node_pb2.RUNTIME_HEALTH_UNKNOWN not in reported_healths
 
     def _has_content_mismatch(self, step: Step) -> bool:
         """Returns whether the node's installed software or configuration files differ from the step's target."""
-        return not all(map(self._node.is_running, step.components)) or bool(
-            self._describe_file_drift(step)
-        )
+        return not all(map(self._node.is_running, step.components)) or bool(self._describe_file_drift(step))
 
     def _describe_file_drift(self, step: Step) -> str:
         """Describes configuration files that differ from the target, ignoring differences caused by changed node
@@ -538,9 +461,7 @@ class _StepTracker:
 
     def _describe_failure(self, step: Step, observation: StepObservation) -> str:
         if observation is not StepObservation.TARGET_LOST:
-            return evidence.get_reported_reason(step, self._report) or self._describe_file_drift(
-                step
-            )
+            return evidence.get_reported_reason(step, self._report) or self._describe_file_drift(step)
         for component in step.components:
             version = self._report.get_component_state(component.name).version
             if component.version not in ("", version):
@@ -554,7 +475,4 @@ def _get_component_names(step: Step) -> list[str]:
 
 def comparable_specs(components: Iterable[StepComponent]) -> list[tuple[str, ...]]:
     """Returns the expected specs of components in a comparable form, without their recorded health."""
-    return [
-        (component.name, component.version, component.config_hash, component.updater)
-        for component in components
-    ]
+    return [(component.name, component.version, component.config_hash, component.updater) for component in components]

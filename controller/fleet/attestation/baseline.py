@@ -109,20 +109,13 @@ def add_planned_update(baseline: Baseline, update: Update) -> Baseline:
         updates = updates[:-1]
     elif not updates and not update.HasField("measurements"):
         return baseline
-    other_updates = (
-        planned for planned in baseline.updates if planned.component != update.component
-    )
+    other_updates = (planned for planned in baseline.updates if planned.component != update.component)
     return replace(baseline, updates=(*other_updates, *[*updates, update][-MAX_UPDATES:]))
 
 
-def accept_installed_updates(
-    baseline: Baseline, actual_state: node_pb2.ActualState, now_ms: int
-) -> Baseline:
+def accept_installed_updates(baseline: Baseline, actual_state: node_pb2.ActualState, now_ms: int) -> Baseline:
     """Returns the baseline after accepting the pending updates that the node reports as installed."""
-    if any(
-        status.updates and status.updates[0].state in _IN_PROGRESS_STATES
-        for status in actual_state.components
-    ):
+    if any(status.updates and status.updates[0].state in _IN_PROGRESS_STATES for status in actual_state.components):
         return baseline
     for component in dict.fromkeys(update.component for update in baseline.updates):
         baseline = _accept_component_updates(component, baseline, actual_state, now_ms)
@@ -134,16 +127,12 @@ def _accept_component_updates(
 ) -> Baseline:
     """Returns the baseline after accepting the measurements of one component's installed updates."""
     updates = baseline.get_component_updates(component)
-    installed_indexes = [
-        index for index, update in enumerate(updates) if _is_installed(update, actual_state)
-    ]
+    installed_indexes = [index for index, update in enumerate(updates) if _is_installed(update, actual_state)]
     if not installed_indexes or updates[installed_indexes[-1]].HasField("accept_time"):
         return baseline
     registers, files = dict(baseline.registers), dict(baseline.files)
     # Several updates can be installed at once if the version and the configuration were sent separately.
-    newly_installed = [
-        updates[index] for index in installed_indexes if not updates[index].HasField("accept_time")
-    ]
+    newly_installed = [updates[index] for index in installed_indexes if not updates[index].HasField("accept_time")]
     configurations = dict(baseline.configurations)
     for measurements in (update.measurements for update in newly_installed):
         for measurement in measurements.registers:
@@ -177,9 +166,7 @@ def is_expected(baseline: Baseline, register: str, measurements: Measurements) -
     if value == baseline.registers.get(register, value):
         return True
     if register == CONFIGURATION:
-        return baseline.knows_configurations and _has_expected_configurations(
-            baseline, measurements
-        )
+        return baseline.knows_configurations and _has_expected_configurations(baseline, measurements)
     if register == FILES and baseline.files:
         return unexpected_files(baseline, measurements.get_parts(FILES)) == []
     return any(
@@ -203,9 +190,7 @@ def _has_expected_configurations(baseline: Baseline, measurements: Measurements)
     return unexpected_names <= uninspected_components(measurements)
 
 
-def unexpected_files(
-    baseline: Baseline, parts: Sequence[tuple[str, str]]
-) -> list[tuple[str, str]] | None:
+def unexpected_files(baseline: Baseline, parts: Sequence[tuple[str, str]]) -> list[tuple[str, str]] | None:
     """Returns the measured files whose digest matches neither the baseline nor a pending update.
 
     Returns None if the baseline has no per-file digests, or if the list of measured files has changed.
@@ -213,9 +198,7 @@ def unexpected_files(
     if [path for path, _ in parts] != list(baseline.files):
         return None
     planned_files = {
-        (file.name, file.digest)
-        for update in baseline.pending_updates
-        for file in update.measurements.files
+        (file.name, file.digest) for update in baseline.pending_updates for file in update.measurements.files
     }
     allowed_files = planned_files | set(baseline.files.items())
     return [part for part in parts if part not in allowed_files]
@@ -242,24 +225,11 @@ def _record_previous_version(
     if not previous_update.HasField("measurements"):
         return baseline.previous
     installed_version, _ = _get_reported_version_and_hash(component, actual_state)
-    latest_updates = (
-        item.updates[0]
-        for item in actual_state.components
-        if item.updates and item.name == component
-    )
-    version = next(
-        (
-            update.previous_version
-            for update in latest_updates
-            if update.version == installed_version
-        ),
-        "",
-    )
+    latest_updates = (item.updates[0] for item in actual_state.components if item.updates and item.name == component)
+    version = next((update.previous_version for update in latest_updates if update.version == installed_version), "")
     # If the node passed through an intermediate version since its last statement, the old measurements do not belong to
     # that version.
-    pending_versions = {
-        item.version for item in baseline.pending_updates if item.component == component
-    }
+    pending_versions = {item.version for item in baseline.pending_updates if item.component == component}
     other_updates = tuple(update for update in baseline.previous if update.component != component)
     if not version or version in pending_versions:
         return other_updates
@@ -267,17 +237,13 @@ def _record_previous_version(
     return (*other_updates, previous_update)
 
 
-def _fill_missing_measurements(
-    update: Update, measurements: attestation_pb2.ExpectedMeasurements
-) -> Update:
+def _fill_missing_measurements(update: Update, measurements: attestation_pb2.ExpectedMeasurements) -> Update:
     """Returns a copy of `update`, using `measurements` for any file or register that the update does not declare."""
     planned_update = Update()
     planned_update.CopyFrom(update)
     files = {file.name for file in update.measurements.files}
     registers = {measurement.register for measurement in update.measurements.registers}
-    planned_update.measurements.files.extend(
-        known for known in measurements.files if known.name not in files
-    )
+    planned_update.measurements.files.extend(known for known in measurements.files if known.name not in files)
     planned_update.measurements.registers.extend(
         known for known in measurements.registers if known.register not in registers
     )
@@ -291,9 +257,7 @@ def _is_installed(update: Update, actual_state: node_pb2.ActualState) -> bool:
     return update.version in ("", version) and update.config_hash in ("", config_hash)
 
 
-def _get_reported_version_and_hash(
-    component: str, actual_state: node_pb2.ActualState
-) -> tuple[str, str]:
+def _get_reported_version_and_hash(component: str, actual_state: node_pb2.ActualState) -> tuple[str, str]:
     """Returns the reported version and configuration hash of a component."""
     matches = (status for status in actual_state.components if status.name == component)
     return next(((status.version, status.config_hash) for status in matches), ("", ""))
@@ -318,6 +282,4 @@ def _update_target(update: Update) -> tuple[str, str, bool]:
 
 def _compute_register_value(digests: Iterable[str]) -> str:
     """Computes the value of a register after extending it with `digests`."""
-    return format_digest(
-        extend_register(bytes.fromhex(digest.removeprefix("sha256:")) for digest in digests)
-    )
+    return format_digest(extend_register(bytes.fromhex(digest.removeprefix("sha256:")) for digest in digests))

@@ -25,9 +25,7 @@ def binding_if_active(binding: TpmBinding | None) -> TpmBinding | None:
     return binding if binding is not None and binding.endorsement_key else None
 
 
-def read_binding_record(
-    state_view: StateView, node: str, preferred_domain: str
-) -> TpmBinding | None:
+def read_binding_record(state_view: StateView, node: str, preferred_domain: str) -> TpmBinding | None:
     """Returns the TPM binding record from the domain that owns the node, even if the binding was released.
 
     If several nodes share the ID, the node in the subtree of `preferred_domain` is used.
@@ -35,10 +33,7 @@ def read_binding_record(
     subject = f"nodes/{node}"
     domains = committed_state(state_view).domains_of_subject.get(subject, ())
     # This runs on every node RPC, so skip the domain lookup for nodes that have no TPM.
-    if all(
-        state_view.winner(Key(domain, subject, TPM_BINDING)) is None
-        for domain in (preferred_domain, *domains)
-    ):
+    if all(state_view.winner(Key(domain, subject, TPM_BINDING)) is None for domain in (preferred_domain, *domains)):
         return None
     placement = find_node_placement(state_view, subject, preferred_domain)
     return None if placement is None else TPM_BINDING.read(state_view, placement.domain, subject)
@@ -48,11 +43,7 @@ def former_keys(binding: TpmBinding | None) -> list[str]:
     """Returns a node's current and former endorsement keys, newest first."""
     if binding is None:
         return []
-    keys = (
-        binding.endorsement_key,
-        *binding.other_endorsement_keys,
-        *binding.former_endorsement_keys,
-    )
+    keys = (binding.endorsement_key, *binding.other_endorsement_keys, *binding.former_endorsement_keys)
     return list(filter(None, keys))[:MAX_FORMER_KEYS]
 
 

@@ -67,27 +67,19 @@ class ReleasedPrograms:
         if (domain, rule_domain) not in self._programs:
             index, programs = self._supply_policy.index, []
             for artifact in (
-                candidate
-                for ancestor in index.path(rule_domain)
-                for candidate in index.all_artifacts(ancestor)
+                candidate for ancestor in index.path(rule_domain) for candidate in index.all_artifacts(ancestor)
             ):
                 measurements = artifact.write.body().measurements
-                has_programs = artifact.exists and (
-                    measurements.kernels or measurements.boot_loaders
-                )
+                has_programs = artifact.exists and (measurements.kernels or measurements.boot_loaders)
                 if has_programs and not index.claim_conflict_reason(artifact.claim):
                     coverage = self._supply_policy.evaluate(domain, artifact)
                     programs += [
-                        (entry.digest, EfiProgram.from_kernel(coverage, entry))
-                        for entry in measurements.kernels
+                        (entry.digest, EfiProgram.from_kernel(coverage, entry)) for entry in measurements.kernels
                     ]
                     programs += [
-                        (entry.digest, EfiProgram(coverage, is_kernel=False))
-                        for entry in measurements.boot_loaders
+                        (entry.digest, EfiProgram(coverage, is_kernel=False)) for entry in measurements.boot_loaders
                     ]
-            self._programs[domain, rule_domain] = dict(
-                sorted(programs, key=lambda entry: _rank(entry[1]))
-            )
+            self._programs[domain, rule_domain] = dict(sorted(programs, key=lambda entry: _rank(entry[1])))
         return self._programs[domain, rule_domain]
 
 
@@ -104,10 +96,7 @@ class BootVerdict(NamedTuple):
 
 
 def appraise_boot(
-    boot: MeasuredBoot | None,
-    rules: Mapping[str, str],
-    domain: str,
-    released_programs: ReleasedPrograms,
+    boot: MeasuredBoot | None, rules: Mapping[str, str], domain: str, released_programs: ReleasedPrograms
 ) -> BootVerdict:
     """Evaluates the boot rules for a node.
 
@@ -121,9 +110,7 @@ def appraise_boot(
         return _build_passing_verdict()
     if boot is None:
         return _build_failure_verdict(
-            min(rules),
-            _MISSING,
-            "measured boot cannot be verified because the node's keys are not in a TPM",
+            min(rules), _MISSING, "measured boot cannot be verified because the node's keys are not in a TPM"
         )
     if not all(_REQUIRED_PCRS[rule].issubset(boot.matching_pcrs) for rule in rules):
         return _build_invalid_log_verdict(boot)
@@ -131,14 +118,10 @@ def appraise_boot(
     if boot.secure_boot == attestation_pb2.SECURE_BOOT_STATE_OFF:
         return _build_failure_verdict(SECURE_BOOT, _NOT_ALLOWED, "secure boot is off")
     if boot.secure_boot != attestation_pb2.SECURE_BOOT_STATE_ON:
-        return _build_failure_verdict(
-            SECURE_BOOT, _MISSING, "the firmware did not measure the secure boot state"
-        )
+        return _build_failure_verdict(SECURE_BOOT, _MISSING, "the firmware did not measure the secure boot state")
     if KERNEL not in rules:
         return _build_passing_verdict()
-    return _appraise_programs(
-        boot, released_programs.get_programs(domain, rules[KERNEL]), rules[KERNEL]
-    )
+    return _appraise_programs(boot, released_programs.get_programs(domain, rules[KERNEL]), rules[KERNEL])
 
 
 def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:
@@ -148,11 +131,7 @@ def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[Register
     """
     if boot.digest == accepted_digest:
         return ()
-    return tuple(
-        finding
-        for finding in _build_invalid_log_verdict(boot).findings
-        if finding.reason == _NOT_ALLOWED
-    )
+    return tuple(finding for finding in _build_invalid_log_verdict(boot).findings if finding.reason == _NOT_ALLOWED)
 
 
 def _build_invalid_log_verdict(boot: MeasuredBoot) -> BootVerdict:
@@ -184,9 +163,7 @@ def _appraise_programs(
     programs = [declared_programs[digest] for digest in boot.programs]
     kernels = [program for program in programs if program.is_kernel]
     if not kernels:
-        return _build_failure_verdict(
-            KERNEL, _MISSING, "none of the booted EFI programs is declared as a kernel"
-        )
+        return _build_failure_verdict(KERNEL, _MISSING, "none of the booted EFI programs is declared as a kernel")
     if not all(program.coverage.is_verified for program in programs):
         return BootVerdict(is_pending=True)
     return _build_passing_verdict(kernels)

@@ -42,11 +42,7 @@ class LastCounters:
 
 
 def find_counter_regression(
-    counters: TpmCounters,
-    last: Counters,
-    stored_attestation: TpmAttestation,
-    accepted_ms: int,
-    now_ms: int,
+    counters: TpmCounters, last: Counters, stored_attestation: TpmAttestation, accepted_ms: int, now_ms: int
 ) -> CounterRegression | None:
     """Returns the counter regression in this quote, or an earlier regression that no operator has accepted yet.
 
@@ -65,9 +61,7 @@ def find_counter_regression(
         return CounterRegression(
             time=timestamp(max(now_ms, recorded_ms + 1, accepted_ms + 1)),
             before=TpmCounters(
-                reset_count=highest_counters[0],
-                restart_count=highest_counters[1],
-                clock_ms=highest_counters[2],
+                reset_count=highest_counters[0], restart_count=highest_counters[1], clock_ms=highest_counters[2]
             ),
             after=counters,
         )
@@ -83,8 +77,7 @@ def build_regression_finding(regression: CounterRegression) -> attestation_pb2.R
     return attestation_pb2.RegisterFinding(
         register=COUNTERS,
         reason=attestation_pb2.FINDING_REASON_BASELINE_MISMATCH,
-        message="the TPM was cloned or restored from a snapshot: its counters went backwards from "
-        f"{before} to {after}",
+        message=f"the TPM was cloned or restored from a snapshot: its counters went backwards from {before} to {after}",
     )
 
 

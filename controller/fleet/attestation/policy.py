@@ -63,19 +63,12 @@ class EffectiveAttestationPolicy:
 def resolve_attestation_policy(state_view: StateView, domain: str) -> EffectiveAttestationPolicy:
     """Returns the effective attestation policy for the nodes in a domain."""
     path = committed_state(state_view).authority.get_path(domain) or (domain,)
-    winners = (
-        state_view.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY))
-        for ancestor in path
-    )
+    winners = (state_view.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path)
     pairs = zip(path, winners, strict=True)
-    return _merge_policies(
-        tuple((owner, winner.raw) for owner, winner in pairs if winner is not None)
-    )
+    return _merge_policies(tuple((owner, winner.raw) for owner, winner in pairs if winner is not None))
 
 
-def get_effective_policy_spec(
-    state_view: StateView, domain: str
-) -> attestation_pb2.AttestationPolicySpec:
+def get_effective_policy_spec(state_view: StateView, domain: str) -> attestation_pb2.AttestationPolicySpec:
     """Returns a domain's effective attestation policy as a protobuf message."""
     policy = resolve_attestation_policy(state_view, domain)
     spec = attestation_pb2.AttestationPolicySpec(
@@ -177,27 +170,19 @@ def appraise(
     if not expected.has_expectations:
         return AttestationVerdict(AttestationEvidence.NOT_EVALUATED, measurements)
     first_use_values = {
-        name: measurements.registers[name]
-        for name in expected.pinned
-        if name not in baseline.registers
+        name: measurements.registers[name] for name in expected.pinned if name not in baseline.registers
     }
     files = baseline.files or _get_pinned_file_digests(
         measurements, expected, {**baseline.registers, **first_use_values}
     )
     new_baseline = replace(
-        baseline,
-        registers={**baseline.registers, **first_use_values},
-        public_key=measurements.public_key,
-        files=files,
+        baseline, registers={**baseline.registers, **first_use_values}, public_key=measurements.public_key, files=files
     )
     if CONFIGURATION in expected.pinned and not new_baseline.knows_configurations:
         parts = measurements.get_parts(CONFIGURATION)
         new_baseline = replace(new_baseline, configurations=dict(parts[:MAX_FILES]))
     return AttestationVerdict(
-        AttestationEvidence.HOLDS,
-        measurements,
-        (),
-        new_baseline if new_baseline != baseline else None,
+        AttestationEvidence.HOLDS, measurements, (), new_baseline if new_baseline != baseline else None
     )
 
 
@@ -212,10 +197,7 @@ def _get_pinned_file_digests(
 
 
 def accept_measurements(
-    registers: Mapping[str, str],
-    public_key: bytes,
-    expected: EffectiveAttestationPolicy,
-    baseline: Baseline,
+    registers: Mapping[str, str], public_key: bytes, expected: EffectiveAttestationPolicy, baseline: Baseline
 ) -> Baseline:
     """Returns the baseline after an operator has accepted a node's measurements.
 
@@ -229,27 +211,16 @@ def accept_measurements(
         baseline: The current baseline.
     """
     retained_registers = {
-        register: value
-        for register, value in baseline.registers.items()
-        if register not in expected.pinned
+        register: value for register, value in baseline.registers.items() if register not in expected.pinned
     }
     accepted_values = {name: registers[name] for name in expected.pinned if name in registers}
     files = baseline.files if accepted_values.get(FILES) == baseline.registers.get(FILES) else {}
-    return replace(
-        baseline,
-        registers={**retained_registers, **accepted_values},
-        public_key=public_key,
-        files=files,
-    )
+    return replace(baseline, registers={**retained_registers, **accepted_values}, public_key=public_key, files=files)
 
 
-def find_forbidden_registers(
-    registers: Mapping[str, str], expected: EffectiveAttestationPolicy
-) -> list[str]:
+def find_forbidden_registers(registers: Mapping[str, str], expected: EffectiveAttestationPolicy) -> list[str]:
     """Returns the registers that violate a policy rule or are missing. An operator cannot accept these."""
-    violations = {
-        name for name, allowed_values in expected.rules if registers.get(name) not in allowed_values
-    }
+    violations = {name for name, allowed_values in expected.rules if registers.get(name) not in allowed_values}
     return sorted(violations | {name for name in expected.pinned if name not in registers})
 
 
@@ -259,12 +230,8 @@ def _collect_findings(
     findings: dict[str, Finding] = {}
 
     def add(name: str, reason: attestation_pb2.FindingReason, expected_value: str = "") -> None:
-        measured_value = (
-            measurements.public_key.hex() if name == KEY else measurements.registers.get(name, "")
-        )
-        findings[name] = Finding(
-            register=name, reason=reason, measured=measured_value, expected=expected_value
-        )
+        measured_value = measurements.public_key.hex() if name == KEY else measurements.registers.get(name, "")
+        findings[name] = Finding(register=name, reason=reason, measured=measured_value, expected=expected_value)
 
     # For a quote, the key has already been checked against the TPM binding.
     if measurements.tpm is None and baseline.public_key not in (b"", measurements.public_key):
@@ -275,11 +242,7 @@ def _collect_findings(
         elif name == CONFIGURATION and uninspected_components(measurements):
             continue
         elif measurements.registers[name] not in allowed_values:
-            add(
-                name,
-                _FindingReason.FINDING_REASON_NOT_ALLOWED,
-                *(allowed_values if len(allowed_values) == 1 else ()),
-            )
+            add(name, _FindingReason.FINDING_REASON_NOT_ALLOWED, *(allowed_values if len(allowed_values) == 1 else ()))
     for name in sorted(expected.pinned - findings.keys()):
         pinned_value = baseline.registers.get(name, "")
         if name not in measurements.registers:
@@ -288,7 +251,5 @@ def _collect_findings(
             add(name, _FindingReason.FINDING_REASON_BASELINE_MISMATCH, pinned_value)
             if name == FILES:
                 mismatches = unexpected_files(baseline, measurements.get_parts(FILES)) or ()
-                findings[name].parts.extend(
-                    MeasuredPart(name=path, digest=digest) for path, digest in mismatches
-                )
+                findings[name].parts.extend(MeasuredPart(name=path, digest=digest) for path, digest in mismatches)
     return tuple(findings[name] for name in sorted(findings))

@@ -74,9 +74,7 @@ def verify_challenge_response(
     verified_quote = _verify_quote(statement, attester, binding.attestation_key)
     reset_count, restart_count, clock_ms = verified_quote.counters
     tpm = TpmAttestation(
-        counters=TpmCounters(
-            reset_count=reset_count, restart_count=restart_count, clock_ms=clock_ms
-        ),
+        counters=TpmCounters(reset_count=reset_count, restart_count=restart_count, clock_ms=clock_ms),
         boot=_evaluate_boot(statement, verified_quote, challenge.known_boot),
     )
     previous_counters = last_counters.exchange(statement.public_key, tpm.counters)
@@ -88,24 +86,17 @@ def _verify_quote(statement: AttestationStatement, attester: Attester, key: byte
     validate_statement(statement)
     if statement.scheme != QUOTE_SCHEME:
         raise StatementRejected(
-            "QUOTE_REQUIRED",
-            "the node is bound to a TPM, but the statement was signed with a software key",
+            "QUOTE_REQUIRED", "the node is bound to a TPM, but the statement was signed with a software key"
         )
     if statement.public_key != hashlib.sha256(key).digest():
-        raise StatementRejected(
-            "KEY_NOT_BOUND", "the quote was not signed with the node's attestation key"
-        )
+        raise StatementRejected("KEY_NOT_BOUND", "the quote was not signed with the node's attestation key")
     try:
-        verified_quote = verify_attest(
-            Public.parse(key), statement.quote.attest, statement.signature
-        )
+        verified_quote = verify_attest(Public.parse(key), statement.quote.attest, statement.signature)
     except StructureError as error:
         raise StatementRejected("BAD_SIGNATURE", str(error)) from error
     digest = hashlib.sha256(statement_message(statement, attester)).digest()
     if verified_quote.type != QUOTE or verified_quote.extra_data != digest:
-        raise StatementRejected(
-            "BAD_SIGNATURE", "the TPM quote does not cover this statement and challenge"
-        )
+        raise StatementRejected("BAD_SIGNATURE", "the TPM quote does not cover this statement and challenge")
     return verified_quote
 
 
@@ -118,9 +109,7 @@ def _evaluate_boot(
     if verified_quote.selection != {"sha256": QUOTED_PCRS}:
         message = "the quote must cover exactly PCRs 0 to 9 of the SHA-256 bank"
         if not any(verified_quote.selection.values()):
-            message = (
-                "the quote covers no PCRs; enable the TPM's SHA-256 bank in the firmware setup"
-            )
+            message = "the quote covers no PCRs; enable the TPM's SHA-256 bank in the firmware setup"
         return MeasuredBoot(log_state=attestation_pb2.BOOT_LOG_STATE_NOT_QUOTED, message=message)
     quote = statement.quote
     digest = boot_digest(quote, verified_quote.digest)
@@ -136,9 +125,7 @@ def _evaluate_boot(
     if len(log) > MAX_BOOT_LOG_BYTES:
         raise StatementRejected("OVERSIZED", f"the boot log exceeds {MAX_BOOT_LOG_BYTES} bytes")
     if hashlib.sha256(log).digest() != quote.boot_log_digest:
-        raise StatementRejected(
-            "PARTS_CONTRADICT", "the boot log does not match its digest in the statement"
-        )
+        raise StatementRejected("PARTS_CONTRADICT", "the boot log does not match its digest in the statement")
     is_well_formed = [len(value) for value in values] == [DIGEST_BYTES] * len(QUOTED_PCRS)
     if not is_well_formed or hashlib.sha256(b"".join(values)).digest() != verified_quote.digest:
         raise StatementRejected("PARTS_CONTRADICT", "the PCR values do not match the quote")

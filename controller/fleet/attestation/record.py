@@ -37,12 +37,7 @@ from controller.fleet.attestation.states import AttestationEvidence, Integrity, 
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from controller.fleet.state_view import StateView, exists, find_node_placement, summarize_names
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ATTESTATION,
-    ATTESTATION_BASELINE,
-    ATTESTATION_TRIGGER,
-)
+from federation.events.aspects import ACTUAL_STATE, ATTESTATION, ATTESTATION_BASELINE, ATTESTATION_TRIGGER
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2
 
 #: Fraction of a verification's lifetime after which it is recorded again.
@@ -55,9 +50,7 @@ MAX_PARTS_SHOWN: Final = 64
 MAX_LISTED_FINDINGS: Final = 3
 
 #: The condition for releasing a node from quarantine.
-EXIT_CONDITION: Final = (
-    "the node passes attestation, or an operator overrides the check with a reason"
-)
+EXIT_CONDITION: Final = "the node passes attestation, or an operator overrides the check with a reason"
 
 _STATES: Final[frozenset[int]] = frozenset(Integrity)
 
@@ -67,9 +60,7 @@ def get_recorded_integrity(entry: attestation_pb2.NodeAttestation) -> Integrity:
     return Integrity(entry.state) if entry.state in _STATES else Integrity.UNKNOWN
 
 
-def evaluate_integrity(
-    attestation: attestation_pb2.NodeAttestation | None, now_ms: int
-) -> Integrity:
+def evaluate_integrity(attestation: attestation_pb2.NodeAttestation | None, now_ms: int) -> Integrity:
     """Returns the attestation state at `now_ms`, taking expiry into account."""
     if attestation is None:
         return Integrity.NEVER_ATTESTED
@@ -135,9 +126,7 @@ def build_next_record(
     entry.renewal = not has_changed
     if has_changed:
         if has_transitioned:
-            entry.previous_state = int(
-                old_state if new_state is not old_state else get_recorded_integrity(old_entry)
-            )  # type: ignore[assignment]
+            entry.previous_state = int(old_state if new_state is not old_state else get_recorded_integrity(old_entry))  # type: ignore[assignment]
             entry.transition_time.FromMilliseconds(now_ms)
         entry.state = int(new_state)  # type: ignore[assignment]
         entry.reason = _verdict_reason(verdict)
@@ -197,17 +186,14 @@ def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
     """Returns a short summary of the findings, such as "agent.program BASELINE_MISMATCH"."""
     reason_name = attestation_pb2.FindingReason.Name
     parts = [
-        finding.message
-        or f"{finding.register} {reason_name(finding.reason).removeprefix('FINDING_REASON_')}"
+        finding.message or f"{finding.register} {reason_name(finding.reason).removeprefix('FINDING_REASON_')}"
         for finding in entry.findings
     ]
     return summarize_names(parts, MAX_LISTED_FINDINGS)
 
 
 #: The kinds of evidence that replace the recorded findings.
-_CONCLUSIVE_EVIDENCE: Final = frozenset(
-    {AttestationEvidence.HOLDS, AttestationEvidence.CONTRADICTS}
-)
+_CONCLUSIVE_EVIDENCE: Final = frozenset({AttestationEvidence.HOLDS, AttestationEvidence.CONTRADICTS})
 
 
 def _needs_renewal(
@@ -255,18 +241,10 @@ def _stable_tpm_fields(entry: attestation_pb2.NodeAttestation) -> tuple[object, 
         return ()
     tpm = entry.tpm
     boot_counters = tpm.counters.reset_count, tpm.counters.restart_count
-    return (
-        boot_counters,
-        tpm.boot,
-        tpm.kernel_artifact,
-        list(tpm.uncovered_parts),
-        tpm.counter_regression,
-    )
+    return (boot_counters, tpm.boot, tpm.kernel_artifact, list(tpm.uncovered_parts), tpm.counter_regression)
 
 
-def _fill_statement(
-    entry: attestation_pb2.NodeAttestation, measurements: Measurements, now_ms: int
-) -> None:
+def _fill_statement(entry: attestation_pb2.NodeAttestation, measurements: Measurements, now_ms: int) -> None:
     del entry.registers[:]
     for name, value in sorted(measurements.registers.items()):
         entry.registers.add(register=name, value=value)
@@ -278,11 +256,7 @@ def _fill_statement(
     entry.ClearField("node_time")
     if measurements.node_ms is not None:
         entry.node_time.FromMilliseconds(measurements.node_ms)
-    entry.scheme, entry.public_key, entry.run = (
-        measurements.scheme,
-        measurements.public_key,
-        measurements.run,
-    )
+    entry.scheme, entry.public_key, entry.run = (measurements.scheme, measurements.public_key, measurements.run)
 
 
 def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationVerdict) -> None:
@@ -301,10 +275,7 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationV
 
 
 def _comparable_findings(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str, str]]:
-    return [
-        (finding.register, finding.reason, finding.measured, finding.message)
-        for finding in entry.findings
-    ]
+    return [(finding.register, finding.reason, finding.measured, finding.message) for finding in entry.findings]
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,18 +312,11 @@ class AttestationDecision:
     @property
     def has_failed(self) -> bool:
         """Whether the new attestation record has the state FAILED."""
-        return (
-            self.attestation is not None
-            and get_recorded_integrity(self.attestation) is Integrity.FAILED
-        )
+        return self.attestation is not None and get_recorded_integrity(self.attestation) is Integrity.FAILED
 
 
 def decide_attestation(
-    state_view: StateView,
-    submission: Submission,
-    now_ms: int,
-    verifier: str,
-    released_programs: ReleasedPrograms,
+    state_view: StateView, submission: Submission, now_ms: int, verifier: str, released_programs: ReleasedPrograms
 ) -> AttestationDecision | None:
     """Appraises a submission and returns the records to write.
 
@@ -376,30 +340,18 @@ def decide_attestation(
     verdict = (
         AttestationVerdict(submission.statement)
         if isinstance(submission.statement, AttestationEvidence)
-        else _appraise(
-            state_view,
-            submission,
-            submission.statement,
-            stored_record,
-            policy,
-            released_programs,
-            now_ms,
-        )
+        else _appraise(state_view, submission, submission.statement, stored_record, policy, released_programs, now_ms)
     )
     if verdict is None:
         return None
     trigger_ms = submission.trigger_ms
     if stored_record is not None and trigger_ms is not None:
-        trigger_ms = (
-            trigger_ms if trigger_ms > stored_record.trigger_time.ToMilliseconds() else None
-        )
+        trigger_ms = trigger_ms if trigger_ms > stored_record.trigger_time.ToMilliseconds() else None
     entry = build_next_record(stored_record, verdict, policy, now_ms, verifier, trigger_ms)
     if entry is None and verdict.new_baseline is None:
         return None
     is_fresh = entry is not None and (not entry.renewal or trigger_ms is not None)
-    return AttestationDecision(
-        entry, is_fresh, verdict.new_baseline, policy, verdict.updated_registers
-    )
+    return AttestationDecision(entry, is_fresh, verdict.new_baseline, policy, verdict.updated_registers)
 
 
 def _appraise(
@@ -418,9 +370,7 @@ def _appraise(
     domain, subject, tpm_quote = submission.domain, submission.subject, measurements.tpm
     stored_baseline = read_baseline(state_view, domain, subject)
     updated_baseline = get_installed_baseline(state_view, domain, subject, now_ms)
-    boot = appraise_boot(
-        tpm_quote.boot if tpm_quote else None, policy.boot_rules, domain, released_programs
-    )
+    boot = appraise_boot(tpm_quote.boot if tpm_quote else None, policy.boot_rules, domain, released_programs)
     findings = boot.findings
     if tpm_quote is not None:
         if stored_record is None or stored_record.public_key != measurements.public_key:
@@ -433,9 +383,7 @@ def _appraise(
             now_ms,
         )
         tpm = attestation_pb2.TpmAttestation(
-            kernel_artifact=boot.kernel_artifact,
-            uncovered_parts=boot.uncovered_parts,
-            counter_regression=regression,
+            kernel_artifact=boot.kernel_artifact, uncovered_parts=boot.uncovered_parts, counter_regression=regression
         )
         tpm.MergeFrom(tpm_quote)
         measurements = replace(measurements, tpm=tpm)
@@ -462,9 +410,7 @@ def _appraise(
     )
 
 
-def get_installed_baseline(
-    state_view: StateView, domain: str, subject: str, now_ms: int
-) -> Baseline:
+def get_installed_baseline(state_view: StateView, domain: str, subject: str, now_ms: int) -> Baseline:
     """Returns a node's baseline after accepting the updates that the node reports as installed.
 
     Args:
@@ -501,9 +447,7 @@ def read_baseline(state_view: StateView, domain: str, subject: str) -> Baseline:
 
 def find_pending_trigger_ms(state_view: StateView, domain: str, subject: str) -> int | None:
     """Returns the time of an operator's attestation request that is still unanswered, or None."""
-    trigger: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(
-        state_view, domain, subject
-    )
+    trigger: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(state_view, domain, subject)
     if trigger is None:
         return None
     attestation = ATTESTATION.read(state_view, domain, subject)

@@ -90,16 +90,13 @@ def verify_statement(
     message = statement_message(statement, attester)
     if not verifier.verify(statement.public_key, message, statement.signature):
         raise StatementRejected(
-            "BAD_SIGNATURE",
-            "the statement's signature is not valid for its public key and this challenge",
+            "BAD_SIGNATURE", "the statement's signature is not valid for its public key and this challenge"
         )
     return extract_measurements(statement, attester)
 
 
 def extract_measurements(
-    statement: nodelink_pb2.AttestationStatement,
-    attester: Attester,
-    tpm: TpmAttestation | None = None,
+    statement: nodelink_pb2.AttestationStatement, attester: Attester, tpm: TpmAttestation | None = None
 ) -> Measurements:
     """Extracts the measurements from a statement that has already been verified."""
     return Measurements(
@@ -128,19 +125,12 @@ def validate_statement(statement: nodelink_pb2.AttestationStatement) -> None:
     """Validates a statement's size and registers. Raises `StatementRejected` if they are invalid."""
     size, registers = statement.ByteSize() - len(statement.boot_log), statement.registers
     if size > MAX_STATEMENT_BYTES:
-        _reject(
-            "OVERSIZED", f"the statement is too large ({size} bytes, limit {MAX_STATEMENT_BYTES})"
-        )
+        _reject("OVERSIZED", f"the statement is too large ({size} bytes, limit {MAX_STATEMENT_BYTES})")
     if len(registers) > MAX_REGISTERS:
-        _reject(
-            "OVERSIZED",
-            f"the statement has too many registers ({len(registers)}, limit {MAX_REGISTERS})",
-        )
+        _reject("OVERSIZED", f"the statement has too many registers ({len(registers)}, limit {MAX_REGISTERS})")
     events = sum(len(register.events) for register in registers)
     if events > MAX_EVENTS:
-        _reject(
-            "OVERSIZED", f"the statement has too many measurements ({events}, limit {MAX_EVENTS})"
-        )
+        _reject("OVERSIZED", f"the statement has too many measurements ({events}, limit {MAX_EVENTS})")
     if statement.scheme not in (SOFTWARE_SCHEME, QUOTE_SCHEME):
         scheme = statement.scheme[:MAX_QUOTED_CHARS]
         _reject("SCHEME_UNKNOWN", f"unsupported attestation scheme {scheme!r}")
@@ -158,25 +148,16 @@ def _check_register(register: nodelink_pb2.MeasurementRegister) -> None:
         _reject("MALFORMED", f"invalid register name {register.name[:MAX_QUOTED_CHARS]!r}")
     for event in register.events:
         if not event.name or len(event.name.encode()) > MAX_EVENT_NAME_BYTES:
-            _reject(
-                "MALFORMED",
-                f"register {register.name} has a measurement whose name is empty or too long",
-            )
+            _reject("MALFORMED", f"register {register.name} has a measurement whose name is empty or too long")
         if len(event.digest) != DIGEST_BYTES:
             _reject(
-                "MALFORMED",
-                f"register {register.name} has a measurement whose digest is not {DIGEST_BYTES} bytes long",
+                "MALFORMED", f"register {register.name} has a measurement whose digest is not {DIGEST_BYTES} bytes long"
             )
     if register.value != extend_register(event.digest for event in register.events):
-        _reject(
-            "PARTS_CONTRADICT",
-            f"the value of register {register.name} does not match its measurements",
-        )
+        _reject("PARTS_CONTRADICT", f"the value of register {register.name} does not match its measurements")
 
 
-def _measured_parts(
-    statement: nodelink_pb2.AttestationStatement, name: str
-) -> list[tuple[str, str]]:
+def _measured_parts(statement: nodelink_pb2.AttestationStatement, name: str) -> list[tuple[str, str]]:
     return [
         (event.name, format_digest(event.digest))
         for register in statement.registers

@@ -48,15 +48,9 @@ TRANSITIONS: Final[Transitions[Integrity, AttestationEvidence]] = {
     },
     **{
         (state, AttestationEvidence.NOT_EVALUATED): Transition(
-            Integrity.UNKNOWN,
-            "the measurements are recorded, but there is no policy to compare them with",
+            Integrity.UNKNOWN, "the measurements are recorded, but there is no policy to compare them with"
         )
-        for state in (
-            Integrity.NEVER_ATTESTED,
-            Integrity.VERIFIED,
-            Integrity.EXPIRED,
-            Integrity.UNKNOWN,
-        )
+        for state in (Integrity.NEVER_ATTESTED, Integrity.VERIFIED, Integrity.EXPIRED, Integrity.UNKNOWN)
     },
     (Integrity.NEVER_ATTESTED, AttestationEvidence.SILENT): Transition(
         Integrity.UNKNOWN, "the node's agent does not respond to attestation challenges"

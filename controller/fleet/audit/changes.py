@@ -61,9 +61,7 @@ def changes_between(path: str, old: Any, new: Any) -> Iterator[Change]:
     new_fields = dict(new.ListFields()) if new is not None else {}
     for field in old_fields | new_fields:
         old_value, new_value = old_fields.get(field), new_fields.get(field)
-        if (old_value is None or new_value is None or old_value != new_value) and (
-            compare := _get_comparator(field)
-        ):
+        if (old_value is None or new_value is None or old_value != new_value) and (compare := _get_comparator(field)):
             yield from compare(f"{path}.{field.name}", old_value, new_value)
 
 
@@ -74,9 +72,7 @@ def truncate_value(text: str, limit: int = MAX_VALUE_CHARS, start: int = 0) -> s
     trailing_chars = len(text) - start - limit
     head = f"({start} characters omitted)..." if start else ""
     return (
-        head
-        + text[start : start + limit]
-        + (f"...({trailing_chars} characters omitted)" if trailing_chars > 0 else "")
+        head + text[start : start + limit] + (f"...({trailing_chars} characters omitted)" if trailing_chars > 0 else "")
     )
 
 
@@ -87,9 +83,7 @@ def _get_comparator(field: Any) -> _Compare | None:
         return None
     kind = field.message_type
     if kind is None:
-        return partial(
-            _diff_scalar_lists if field.is_repeated else _diff_scalars, _get_formatter(field)
-        )
+        return partial(_diff_scalar_lists if field.is_repeated else _diff_scalars, _get_formatter(field))
     if kind.GetOptions().map_entry:
         return partial(_diff_maps, _get_comparator(kind.fields_by_name["value"]))
     compare = _WELL_KNOWN.get(kind.full_name, _diff_messages)
@@ -102,15 +96,11 @@ def _get_formatter(field: Any) -> Callable[[Any], str]:
     if field.enum_type is not None:
         return partial(enum_name, field.enum_type)
     if field.type == FieldDescriptor.TYPE_BYTES:
-        return lambda value: (
-            f"({len(value)} bytes, sha256 {hashlib.sha256(value).hexdigest()[:16]})"
-        )
+        return lambda value: f"({len(value)} bytes, sha256 {hashlib.sha256(value).hexdigest()[:16]})"
     return json.dumps if field.type == FieldDescriptor.TYPE_BOOL else str
 
 
-def _diff_scalars(
-    format_value: Callable[[Any], str], path: str, old: Any, new: Any
-) -> Iterator[Change]:
+def _diff_scalars(format_value: Callable[[Any], str], path: str, old: Any, new: Any) -> Iterator[Change]:
     old_text = "" if old is None else format_value(old) or '""'
     new_text = "" if new is None else format_value(new) or '""'
     if PREFIX in old_text or PREFIX in new_text:
@@ -126,18 +116,13 @@ def _diff_scalars(
     yield path, old_text, new_text
 
 
-def _diff_scalar_lists(
-    format_value: Callable[[Any], str], path: str, old: Any, new: Any
-) -> Iterator[Change]:
+def _diff_scalar_lists(format_value: Callable[[Any], str], path: str, old: Any, new: Any) -> Iterator[Change]:
     """Compares two lists of scalars. For long lists, yields the added and removed items, which truncation
     could hide.
     """
     old_items, new_items = (values and list(map(format_value, values)) for values in (old, new))
     if max(len(", ".join(values or ())) for values in (old_items, new_items)) > MAX_VALUE_CHARS:
-        added, removed = (
-            Counter(new_items) - Counter(old_items),
-            Counter(old_items) - Counter(new_items),
-        )
+        added, removed = (Counter(new_items) - Counter(old_items), Counter(old_items) - Counter(new_items))
         for line in _wrap_items(added.elements()):
             yield from _diff_scalars(str, path, None, line)
         for line in _wrap_items(removed.elements()):
@@ -169,9 +154,7 @@ def _diff_maps(compare: Any, path: str, old: Any, new: Any) -> Iterator[Change]:
     for key in sorted({*old, *new}):
         old_value, new_value = old.get(key), new.get(key)
         if old_value is None or new_value is None or old_value != new_value:
-            yield from compare(
-                f"{path}.{json.dumps(key) if '.' in str(key) else key}", old_value, new_value
-            )
+            yield from compare(f"{path}.{json.dumps(key) if '.' in str(key) else key}", old_value, new_value)
 
 
 def _diff_message_lists(compare: _Compare, path: str, old: Any, new: Any) -> Iterator[Change]:
@@ -190,9 +173,7 @@ def _diff_structs(path: str, old: Any, new: Any) -> Iterator[Change]:
 
 
 def _diff_json_values(path: str, old: Any, new: Any) -> Iterator[Change]:
-    if (old is None or old.HasField("struct_value")) and (
-        new is None or new.HasField("struct_value")
-    ):
+    if (old is None or old.HasField("struct_value")) and (new is None or new.HasField("struct_value")):
         return _diff_structs(path, old and old.struct_value, new and new.struct_value)
     return _diff_scalars(_format_json, path, old, new)
 

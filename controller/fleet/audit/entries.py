@@ -63,16 +63,13 @@ UNAUDITED_ASPECTS: Final = frozenset(
     | {
         aspect
         for aspect in DECLARED
-        if aspect.lane in (Lane.TELEMETRY, Lane.AUDIT)
-        or aspect.options.retention == aspect_pb2.RETENTION_REPORTS
+        if aspect.lane in (Lane.TELEMETRY, Lane.AUDIT) or aspect.options.retention == aspect_pb2.RETENTION_REPORTS
     }
 )
 
 #: The aspects that are created and deleted together with a resource, as (subject prefix, aspect) pairs.
 _RESOURCE_ASPECTS: Final = [
-    (f"{aspect.options.write.collection}/", aspect)
-    for aspect in DECLARED
-    if aspect.options.write.collection
+    (f"{aspect.options.write.collection}/", aspect) for aspect in DECLARED if aspect.options.write.collection
 ]
 
 #: The previous values of the aspects that a proposal writes, by domain and subject.
@@ -80,11 +77,7 @@ _ReplacedValues = dict[tuple[str, str], dict[Aspect, Siblings]]
 
 
 def write_audit(
-    proposal: Proposal,
-    record: audit_pb2.AuditRecord,
-    *,
-    domain: str,
-    since: Savepoint | None = None,
+    proposal: Proposal, record: audit_pb2.AuditRecord, *, domain: str, since: Savepoint | None = None
 ) -> None:
     """Adds an audit entry that lists the changes that the current request has made to the entry's resource so far.
 
@@ -97,25 +90,17 @@ def write_audit(
     """
     record = _copy(record)  # The journal may retry the request.
     name = canonical_name(record.resource)
-    replaced_values = _collect_replaced_values(
-        proposal, since or proposal.request_mark or proposal.mark()
-    )
+    replaced_values = _collect_replaced_values(proposal, since or proposal.request_mark or proposal.mark())
     for location, old_values in replaced_values.items():
         if audit_resource_name(*location) == name:
             add_changes(record, _diff_subject(proposal, *location, old_values))
     if not (record.origin or record.via):
         is_controller_action = record.principal == f"controller:{proposal.identity.controller}"
-        record.origin = (
-            audit_pb2.AUDIT_ORIGIN_CONTROLLER
-            if is_controller_action
-            else audit_pb2.AUDIT_ORIGIN_API
-        )
+        record.origin = audit_pb2.AUDIT_ORIGIN_CONTROLLER if is_controller_action else audit_pb2.AUDIT_ORIGIN_API
     _write_entry(proposal, record, domain)
 
 
-def audit_drafts(
-    proposal: Proposal, savepoint: Savepoint, record: audit_pb2.AuditRecord, domain: str
-) -> None:
+def audit_drafts(proposal: Proposal, savepoint: Savepoint, record: audit_pb2.AuditRecord, domain: str) -> None:
     """Adds the audit entries for a client's write.
 
     Changes to nodes and commands in other domains are audited in those domains, whose audit logs have different
@@ -131,22 +116,16 @@ def audit_drafts(
     by_domain: dict[str, _ReplacedValues] = {} if replaced_values else {domain: {}}
     for location, old_values in replaced_values.items():
         is_audited_separately = location[1].startswith(("nodes/", "commands/"))
-        by_domain.setdefault(location[0] if is_audited_separately else domain, {})[location] = (
-            old_values
-        )
+        by_domain.setdefault(location[0] if is_audited_separately else domain, {})[location] = old_values
     _write_domain_entries(proposal, record, by_domain)
 
 
-def audit_in_domains(
-    proposal: Proposal, record: audit_pb2.AuditRecord, domains: Iterable[str]
-) -> None:
+def audit_in_domains(proposal: Proposal, record: audit_pb2.AuditRecord, domains: Iterable[str]) -> None:
     """Adds the same audit entry, with no changes listed, to each of `domains`."""
     _write_domain_entries(proposal, record, {domain: {} for domain in domains})
 
 
-def audit_forwarding(
-    proposal: Proposal, record: audit_pb2.AuditRecord, domain: str, controller: str
-) -> None:
+def audit_forwarding(proposal: Proposal, record: audit_pb2.AuditRecord, domain: str, controller: str) -> None:
     """Audits a write that is about to be forwarded to `controller`, if this controller was restored recently.
 
     The author's revocation may be lost (see `controller.replica.revoked_writes`). The other controller's entry does not
@@ -165,20 +144,15 @@ def _write_domain_entries(
     """Adds one audit entry per domain, or a single entry in the controller's domain if the total would be too large."""
     mark, max_size = proposal.mark(), proposal.size + MAX_ENTRIES_BYTES
     for domain, domain_subjects in by_domain.items():
-        entry, remaining_chars = (
-            _copy(record) if len(by_domain) > 1 else record,
-            MAX_ENTRY_CHARS // len(by_domain),
-        )
+        entry, remaining_chars = (_copy(record) if len(by_domain) > 1 else record, MAX_ENTRY_CHARS // len(by_domain))
         for location, old_values in domain_subjects.items():
-            is_entry_resource = location[1] == entry.resource or audit_resource_name(
-                *location
-            ) == canonical_name(entry.resource)
+            is_entry_resource = location[1] == entry.resource or audit_resource_name(*location) == canonical_name(
+                entry.resource
+            )
             name = "" if is_entry_resource else audit_resource_name(*location)
             if remaining_chars > 0:
                 changes = _diff_subject(proposal, *location, old_values)
-                remaining_chars -= add_changes(
-                    entry, changes, name, min(remaining_chars, MAX_RESOURCE_CHARS)
-                )
+                remaining_chars -= add_changes(entry, changes, name, min(remaining_chars, MAX_RESOURCE_CHARS))
                 continue
             entry.changes_truncated = True
             # List the node anyway, so that audit searches find it. The batch size limits the number of nodes.
@@ -188,9 +162,7 @@ def _write_domain_entries(
         if len(by_domain) > 1 and proposal.size > max_size:
             proposal.revert(mark)
             all_subjects = {
-                location: old_values
-                for subjects in by_domain.values()
-                for location, old_values in subjects.items()
+                location: old_values for subjects in by_domain.values() for location, old_values in subjects.items()
             }
             _write_domain_entries(proposal, record, {proposal.identity.domain: all_subjects})
             return
@@ -199,19 +171,14 @@ def _write_domain_entries(
 def add_conflict_changes(record: audit_pb2.AuditRecord, writes: list[Write]) -> None:
     """Adds the diff from each losing value of a conflict to the winning value, `writes[0]`."""
     changes = (
-        change
-        for loser in writes[1:]
-        for change in changes_between(loser.aspect, loser.body(), writes[0].body())
+        change for loser in writes[1:] for change in changes_between(loser.aspect, loser.body(), writes[0].body())
     )
     add_changes(record, changes)
     record.details["principals"] = truncate_value(", ".join(write.principal for write in writes))
 
 
 def add_changes(
-    record: audit_pb2.AuditRecord,
-    changes: Iterable[Change],
-    resource: str = "",
-    budget_chars: int = MAX_RESOURCE_CHARS,
+    record: audit_pb2.AuditRecord, changes: Iterable[Change], resource: str = "", budget_chars: int = MAX_RESOURCE_CHARS
 ) -> int:
     """Adds one resource's changes to an audit entry, and returns their size in characters.
 
@@ -229,9 +196,7 @@ def add_changes(
         change_chars = len(resource) + len(path) + len(old) + len(new)
         if total_chars > budget_chars:
             field = _FIELD.findall(path)[0]
-            if chars_over_budget.setdefault(field, 0) > _MIN_CHARS_BY_FIELD.get(
-                field, MIN_FIELD_CHARS
-            ):
+            if chars_over_budget.setdefault(field, 0) > _MIN_CHARS_BY_FIELD.get(field, MIN_FIELD_CHARS):
                 truncated_fields[field] = None
                 continue
             chars_over_budget[field] += change_chars
@@ -275,9 +240,7 @@ def _diff_subject(
         old = None
         if values and existed:
             rank = proposal.state.rank
-            old = (
-                pick_winner(Key(domain, subject, aspect), values, rank) if values[1:] else values[0]
-            )
+            old = pick_winner(Key(domain, subject, aspect), values, rank) if values[1:] else values[0]
         new = aspect.read(proposal, domain, subject) if exists else None
         yield from changes_between(aspect, old and old.body(), new)
 
@@ -289,10 +252,6 @@ def _copy(record: audit_pb2.AuditRecord) -> audit_pb2.AuditRecord:
 def _write_entry(proposal: Proposal, record: audit_pb2.AuditRecord, domain: str) -> None:
     """Writes an audit entry to `domain`, or to the controller's own domain if `domain` is outside its subtree."""
     identity = proposal.identity
-    if domain != identity.domain and not proposal.state.authority.is_within(
-        domain, identity.domain
-    ):
+    if domain != identity.domain and not proposal.state.authority.is_within(domain, identity.domain):
         domain = identity.domain
-    proposal.write(
-        domain, f"audit/{identity.controller}", AUDIT, record, principal=record.principal
-    )
+    proposal.write(domain, f"audit/{identity.controller}", AUDIT, record, principal=record.principal)

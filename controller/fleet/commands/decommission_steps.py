@@ -47,7 +47,4 @@ def build_step_command(
 def extract_evidence(delivery: command_pb2.Delivery) -> dict[str, str]:
     """Returns the evidence that a node reported for a completed step."""
     output = MessageToDict(delivery.output)
-    return {
-        "command": delivery.command_id,
-        **{name: str(value) for name, value in output.items()},
-    }
+    return {"command": delivery.command_id, **{name: str(value) for name, value in output.items()}}

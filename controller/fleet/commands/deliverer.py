@@ -225,9 +225,7 @@ class Deliverer:
 
     def link_ids(self) -> dict[DeliveryTarget, bytes | None]:
         """Returns the link over which each open delivery was last sent, for use by a replacement deliverer."""
-        return {
-            target: open_delivery.link_id for target, open_delivery in self._open_deliveries.items()
-        }
+        return {target: open_delivery.link_id for target, open_delivery in self._open_deliveries.items()}
 
     def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
         """Returns whether the node's commands have been processed on the given link, with no resend still scheduled."""
@@ -252,9 +250,7 @@ class Deliverer:
             case CommandSeen():
                 return list(self._on_command_seen(event, now_ms))
             case CancelSeen():
-                for open_delivery in self._by_command.get(
-                    (event.domain, event.command_id), {}
-                ).values():
+                for open_delivery in self._by_command.get((event.domain, event.command_id), {}).values():
                     open_delivery.cancel_requested = True
                     self._window.enqueue(open_delivery.delivery.target)
             case LinkOpened():
@@ -289,23 +285,17 @@ class Deliverer:
         for node in command.nodes:
             target = DeliveryTarget(command.domain, command.command_id, node)
             record = command_seen.recorded.get(node)
-            has_ended = target in self._finished_deliveries or (
-                record and record.delivery.is_terminal
-            )
+            has_ended = target in self._finished_deliveries or (record and record.delivery.is_terminal)
             if has_ended or target in self._open_deliveries:
                 continue
             if not self._has_recovered and self._may_have_lost_records(command, record):
                 continue
             delivery = record.delivery if record else Delivery(target, update_ms=now_ms)
-            open_delivery = _OpenDelivery(
-                command, delivery, record is not None, command_seen.cancel_requested
-            )
+            open_delivery = _OpenDelivery(command, delivery, record is not None, command_seen.cancel_requested)
             open_delivery.link_id = record.link_id if record else None
             self._track(open_delivery)
             if self._is_unconfirmed(command, record):
-                yield from self._transition(
-                    open_delivery, DeliveryTrigger.DISPATCH_UNCONFIRMED, now_ms
-                )
+                yield from self._transition(open_delivery, DeliveryTrigger.DISPATCH_UNCONFIRMED, now_ms)
             else:
                 self._window.enqueue(target)
 
@@ -317,9 +307,7 @@ class Deliverer:
             return not record.by_this_leadership
         return self._may_have_lost_records(command, record)
 
-    def _may_have_lost_records(
-        self, command: CommandForNodes, record: RecordedDelivery | None
-    ) -> bool:
+    def _may_have_lost_records(self, command: CommandForNodes, record: RecordedDelivery | None) -> bool:
         """Returns whether a rollback of the event log may have lost records of this delivery."""
         if self._rewound_ms is None or command.timestamp_ms >= self._rewound_ms:
             return False
@@ -328,13 +316,8 @@ class Deliverer:
     def _on_link_opened(self, link: LinkOpened) -> None:
         self._links[link.node] = link
         for command_id in link.held_commands:
-            open_delivery = self._open_deliveries.get(
-                DeliveryTarget(link.domain, command_id, link.node)
-            )
-            if (
-                open_delivery is not None
-                and open_delivery.delivery.state is DeliveryState.DISPATCHED
-            ):
+            open_delivery = self._open_deliveries.get(DeliveryTarget(link.domain, command_id, link.node))
+            if open_delivery is not None and open_delivery.delivery.state is DeliveryState.DISPATCHED:
                 open_delivery.link_id = link.link_id
         self._enqueue(link.node)
 
@@ -350,9 +333,7 @@ class Deliverer:
             return
         open_delivery = self._open_deliveries.get(event.target)
         current_delivery = (
-            open_delivery.delivery
-            if open_delivery is not None
-            else self._finished_deliveries.get(event.target)
+            open_delivery.delivery if open_delivery is not None else self._finished_deliveries.get(event.target)
         )
         current_delivery = current_delivery or event.recorded
         if current_delivery is None:
@@ -373,9 +354,7 @@ class Deliverer:
         for open_delivery in list(self._by_node.get(node, {}).values()):
             if now_ms >= open_delivery.command.expire_ms:
                 is_forbidden = open_delivery.delivery.reason == MUST_NOT_CHANGE
-                trigger = (
-                    DeliveryTrigger.EXPIRY_FORBIDDEN if is_forbidden else DeliveryTrigger.EXPIRY
-                )
+                trigger = DeliveryTrigger.EXPIRY_FORBIDDEN if is_forbidden else DeliveryTrigger.EXPIRY
                 yield from self._transition(open_delivery, trigger, now_ms)
             elif open_delivery.cancel_requested:
                 yield from self._transition(open_delivery, DeliveryTrigger.CANCEL, now_ms)
@@ -385,16 +364,10 @@ class Deliverer:
         deliveries, node_link = list(self._by_node.get(node, {}).values()), self._links.get(node)
         free_slots = 0
         if node_link is not None:
-            in_flight = sum(
-                open_delivery.link_id == node_link.link_id for open_delivery in deliveries
-            )
+            in_flight = sum(open_delivery.link_id == node_link.link_id for open_delivery in deliveries)
             free_slots = MAX_IN_FLIGHT_PER_NODE - in_flight
         for open_delivery in deliveries:
-            link = (
-                node_link
-                if node_link and node_link.domain == open_delivery.command.domain
-                else None
-            )
+            link = node_link if node_link and node_link.domain == open_delivery.command.domain else None
             if now_ms >= open_delivery.command.expire_ms:
                 continue
             if open_delivery.cancel_requested:
@@ -410,17 +383,13 @@ class Deliverer:
                 yield from self._send(open_delivery, link, now_ms)
                 free_slots -= open_delivery.link_id == link.link_id
 
-    def _send_cancel(
-        self, open_delivery: _OpenDelivery, link: LinkOpened | None
-    ) -> Iterator[Effect]:
+    def _send_cancel(self, open_delivery: _OpenDelivery, link: LinkOpened | None) -> Iterator[Effect]:
         was_sent = open_delivery.delivery.state is DeliveryState.DISPATCHED
         if was_sent and link is not None and open_delivery.cancel_link_id != link.link_id:
             open_delivery.cancel_link_id = link.link_id
             yield SendCancel(open_delivery.delivery.target)
 
-    def _record_unsent(
-        self, open_delivery: _OpenDelivery, link: LinkOpened | None, now_ms: int
-    ) -> Iterator[Effect]:
+    def _record_unsent(self, open_delivery: _OpenDelivery, link: LinkOpened | None, now_ms: int) -> Iterator[Effect]:
         """Records why a new command cannot be sent yet, so that the issuer can see the reason."""
         if open_delivery.is_recorded:
             return
@@ -445,9 +414,7 @@ class Deliverer:
             self._schedule_send(open_delivery, sent_ms + RESEND_AFTER_RELINK_MS)
         return is_too_soon
 
-    def _send(
-        self, open_delivery: _OpenDelivery, link: LinkOpened, now_ms: int
-    ) -> Iterator[Effect]:
+    def _send(self, open_delivery: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
         """Sends a command, unless its semantics, the node's state or a policy forbid it."""
         command, target = open_delivery.command, open_delivery.delivery.target
         is_first_attempt = open_delivery.delivery.state is DeliveryState.PENDING
@@ -456,15 +423,9 @@ class Deliverer:
             return
         if is_first_attempt and self._is_blocked(open_delivery):
             yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
-        elif (
-            is_first_attempt
-            and command.needs_permission
-            and not self._may_change(command, target.node)
-        ):
+        elif is_first_attempt and command.needs_permission and not self._may_change(command, target.node):
             # Add jitter so that the command's targets are not all rechecked at the same time.
-            self._schedule_send(
-                open_delivery, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random()))
-            )
+            self._schedule_send(open_delivery, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random())))
             group = self._find_blocking_group(command, target.node)
             yield from self._set_wait_reason(open_delivery, MUST_NOT_CHANGE, group)
         else:
@@ -482,21 +443,15 @@ class Deliverer:
 
     # Bookkeeping.
 
-    def _set_wait_reason(
-        self, open_delivery: _OpenDelivery, reason: str, blocking_group: str = ""
-    ) -> Iterator[Effect]:
+    def _set_wait_reason(self, open_delivery: _OpenDelivery, reason: str, blocking_group: str = "") -> Iterator[Effect]:
         delivery = replace(open_delivery.delivery, reason=reason, blocking_group=blocking_group)
         if delivery != open_delivery.delivery:
             open_delivery.delivery = delivery
             open_delivery.is_recorded = True
             yield RecordDelivery(open_delivery.delivery)
 
-    def _transition(
-        self, open_delivery: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int
-    ) -> Iterator[Effect]:
-        updated_delivery = advance(
-            open_delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token
-        )
+    def _transition(self, open_delivery: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int) -> Iterator[Effect]:
+        updated_delivery = advance(open_delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token)
         if updated_delivery is None or (updated_delivery.is_terminal and not self._has_recovered):
             return
         open_delivery.delivery = updated_delivery
@@ -510,9 +465,7 @@ class Deliverer:
         target = open_delivery.delivery.target
         self._open_deliveries[target] = open_delivery
         self._by_node.setdefault(target.node, {})[target] = open_delivery
-        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = (
-            open_delivery
-        )
+        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = open_delivery
         self._set_timer(open_delivery.command.expire_ms, target)
 
     def _untrack(self, open_delivery: _OpenDelivery) -> None:

@@ -57,10 +57,7 @@ class DeliveryTrigger(enum.Enum):
 
 #: States in which the command is no longer sent. An answer that arrives in a terminal state is marked as late, and only
 #: changes the state if it is INDETERMINATE.
-TERMINAL_STATES: Final = frozenset(DeliveryState) - {
-    DeliveryState.PENDING,
-    DeliveryState.DISPATCHED,
-}
+TERMINAL_STATES: Final = frozenset(DeliveryState) - {DeliveryState.PENDING, DeliveryState.DISPATCHED}
 
 #: The trigger for each state that a node can report.
 ANSWER_TRIGGERS: Final[dict[DeliveryState, DeliveryTrigger]] = {
@@ -74,8 +71,7 @@ ANSWER_TRIGGERS: Final[dict[DeliveryState, DeliveryTrigger]] = {
 #: The transition table. A trigger that has no entry for the current state is ignored.
 TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
     (DeliveryState.PENDING, DeliveryTrigger.DISPATCH): Transition(
-        DeliveryState.DISPATCHED,
-        "the dispatch is recorded before the command is sent, so it survives a crash",
+        DeliveryState.DISPATCHED, "the dispatch is recorded before the command is sent, so it survives a crash"
     ),
     (DeliveryState.PENDING, DeliveryTrigger.EXPIRY): Transition(
         DeliveryState.EXPIRED, "expired commands are not sent", reason="NOT_SENT"
@@ -86,9 +82,7 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
         reason=MUST_NOT_CHANGE,
     ),
     (DeliveryState.PENDING, DeliveryTrigger.CANCEL): Transition(
-        DeliveryState.CANCELLED,
-        "the command was never sent to the node",
-        reason="CANCELLED_BEFORE_DISPATCH",
+        DeliveryState.CANCELLED, "the command was never sent to the node", reason="CANCELLED_BEFORE_DISPATCH"
     ),
     (DeliveryState.PENDING, DeliveryTrigger.NODE_ISOLATED): Transition(
         DeliveryState.REJECTED,
@@ -101,14 +95,10 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
         reason="LOG_REWOUND",
     ),
     (DeliveryState.DISPATCHED, DeliveryTrigger.RESEND): Transition(
-        DeliveryState.DISPATCHED,
-        "resending is safe because the node's ledger drops duplicates",
-        reason="RESENT",
+        DeliveryState.DISPATCHED, "resending is safe because the node's ledger drops duplicates", reason="RESENT"
     ),
     (DeliveryState.DISPATCHED, DeliveryTrigger.EXPIRY): Transition(
-        DeliveryState.EXPIRED,
-        "the node did not answer before the command expired",
-        reason="NO_ANSWER",
+        DeliveryState.EXPIRED, "the node did not answer before the command expired", reason="NO_ANSWER"
     ),
     (DeliveryState.DISPATCHED, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
         DeliveryState.INDETERMINATE,
@@ -121,16 +111,12 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
         for state, answer in ANSWER_TRIGGERS.items()
     },
     **{
-        (ended, answer): Transition(
-            ended, "the late result is recorded, but the final state does not change"
-        )
+        (ended, answer): Transition(ended, "the late result is recorded, but the final state does not change")
         for ended in sorted(TERMINAL_STATES - {DeliveryState.INDETERMINATE})
         for answer in ANSWER_TRIGGERS.values()
     },
     **{
-        (DeliveryState.INDETERMINATE, answer): Transition(
-            state, "a late result resolves the unknown outcome"
-        )
+        (DeliveryState.INDETERMINATE, answer): Transition(state, "a late result resolves the unknown outcome")
         for state, answer in ANSWER_TRIGGERS.items()
     },
 }

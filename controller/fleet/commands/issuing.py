@@ -85,9 +85,7 @@ def build_command_facts(
             semantics=request.semantics or command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
             nodes=nodes,
             issue_time=timestamp(now_ms),
-            expire_time=timestamp(
-                now_ms + _resolve_ttl_ms(request, (wait_ms or {}).get(domain, 0))
-            ),
+            expire_time=timestamp(now_ms + _resolve_ttl_ms(request, (wait_ms or {}).get(domain, 0))),
             issuing_controller=controller,
             target_count=target_count,
             reason=request.reason,
@@ -110,18 +108,12 @@ def check_action(action: command_pb2.Action) -> None:
     """Raises `InvalidWrite` if an action is malformed, too large, or reserved for controllers."""
     kind = action.WhichOneof("action")
     if kind is None:
-        action_names = ", ".join(
-            name for name in action.DESCRIPTOR.fields_by_name if name != INTERNAL_ACTION
-        )
+        action_names = ", ".join(name for name in action.DESCRIPTOR.fields_by_name if name != INTERNAL_ACTION)
         raise InvalidWrite(f"action: exactly one of {action_names} must be set")
     if kind == INTERNAL_ACTION:
-        raise InvalidWrite(
-            "action.complete_step is reserved for controllers, which use it to decommission nodes"
-        )
+        raise InvalidWrite("action.complete_step is reserved for controllers, which use it to decommission nodes")
     if action.ByteSize() > MAX_ACTION_BYTES:
-        raise InvalidWrite(
-            f"action is too large: {action.ByteSize()} bytes (limit {MAX_ACTION_BYTES})"
-        )
+        raise InvalidWrite(f"action is too large: {action.ByteSize()} bytes (limit {MAX_ACTION_BYTES})")
     if len(action.ping.payload.encode()) > MAX_PING_BYTES:
         raise InvalidWrite(f"action.ping.payload is longer than {MAX_PING_BYTES} bytes")
     if kind == "run_script" and not action.run_script.script:
@@ -132,9 +124,7 @@ def check_action(action: command_pb2.Action) -> None:
 
 def _check_apply_config(config: command_pb2.ApplyConfig) -> None:
     if not (config.policy or config.components):
-        raise InvalidWrite(
-            "action.apply_config.components is required unless a policy is specified"
-        )
+        raise InvalidWrite("action.apply_config.components is required unless a policy is specified")
     for name, component in config.components.items():
         if not name:
             raise InvalidWrite("action.apply_config.components: every component needs a name")
@@ -147,9 +137,7 @@ def _check_apply_config(config: command_pb2.ApplyConfig) -> None:
     if config.policy and not is_valid_id(config.policy):
         raise InvalidWrite(f"action.apply_config.policy {config.policy[:80]!r} is not a valid ID")
     if len(config.policy_version.encode()) > MAX_VERSION_BYTES:
-        raise InvalidWrite(
-            f"action.apply_config.policy_version is longer than {MAX_VERSION_BYTES} bytes"
-        )
+        raise InvalidWrite(f"action.apply_config.policy_version is longer than {MAX_VERSION_BYTES} bytes")
     if config.policy_version and not config.policy:
         raise InvalidWrite("action.apply_config.policy_version requires action.apply_config.policy")
 

@@ -17,14 +17,7 @@ from controller.fleet.commands.delivery import (
     DeliveryTarget,
     Semantics,
 )
-from controller.fleet.state_view import (
-    StateView,
-    get_subject_domains,
-    is_retired,
-    optional_ms,
-    set_time,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, get_subject_domains, is_retired, optional_ms, set_time, timestamp
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
@@ -93,9 +86,7 @@ def get_delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
-def command_from_fact(
-    domain: str, fact: facts_pb2.CommandFact, timestamp_ms: int
-) -> CommandForNodes:
+def command_from_fact(domain: str, fact: facts_pb2.CommandFact, timestamp_ms: int) -> CommandForNodes:
     """Converts a domain's command record to the form that the deliverer uses."""
     semantics = (
         Semantics.AT_MOST_ONCE
@@ -190,9 +181,7 @@ FINISHED = frozenset(int(state) for state in TERMINAL_STATES)
 
 _OUTCOMES = frozenset(map(int, ANSWER_TRIGGERS))
 _KNOWN_STATES = frozenset(map(int, DeliveryState))
-_STATES_BY_NAME = {
-    state.name: cast("command_pb2.DeliveryState", state.value) for state in DeliveryState
-}
+_STATES_BY_NAME = {state.name: cast("command_pb2.DeliveryState", state.value) for state in DeliveryState}
 
 
 def iter_command_facts(
@@ -209,9 +198,7 @@ def iter_command_facts(
             yield domain, write
 
 
-def list_targets(
-    state_view: StateView, command_id: str, also_in: Iterable[str] = ()
-) -> list[DeliveryTarget]:
+def list_targets(state_view: StateView, command_id: str, also_in: Iterable[str] = ()) -> list[DeliveryTarget]:
     """Returns the locally known targets of a command, or an empty list if the command is unknown."""
     return [
         DeliveryTarget(domain, command_id, node)
@@ -220,9 +207,7 @@ def list_targets(
     ]
 
 
-def get_delivery_record(
-    state_view: StateView, key: Key[command_pb2.Delivery]
-) -> Write[command_pb2.Delivery] | None:
+def get_delivery_record(state_view: StateView, key: Key[command_pb2.Delivery]) -> Write[command_pb2.Delivery] | None:
     """Returns the effective record of a delivery, or None if there is no record.
 
     A controller that was restored from a backup may record INDETERMINATE before it recovers the real result from its
@@ -231,9 +216,7 @@ def get_delivery_record(
     winner = state_view.winner(key)
     if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
         return winner
-    results = (
-        write for write in state_view.siblings(key) if write.event().delivery.state in _OUTCOMES
-    )
+    results = (write for write in state_view.siblings(key) if write.event().delivery.state in _OUTCOMES)
     return max(results, key=lambda write: write.stamp, default=winner)
 
 
@@ -265,19 +248,13 @@ def get_answered_state(delivery: command_pb2.Delivery) -> command_pb2.DeliverySt
     return delivery.state if delivery.state in _OUTCOMES and not delivery.reason else None
 
 
-def get_delivery_state(
-    state_view: StateView, key: Key[command_pb2.Delivery]
-) -> command_pb2.DeliveryState:
+def get_delivery_state(state_view: StateView, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
     """Returns a delivery's state without validating its output. Unrecognized states are reported as PENDING."""
     write = get_delivery_record(state_view, key)
     state = write.event().delivery.state if write else None
     if state not in FINISHED and is_retired(state_view, key.domain):
         return command_pb2.DELIVERY_STATE_INDETERMINATE
-    return (
-        state
-        if state is not None and state in _KNOWN_STATES
-        else command_pb2.DELIVERY_STATE_PENDING
-    )
+    return state if state is not None and state in _KNOWN_STATES else command_pb2.DELIVERY_STATE_PENDING
 
 
 def build_command_view(
@@ -307,9 +284,7 @@ def build_command_view(
     subject = get_command_subject(command_id)
     fact, principal = visible_write.body(), visible_write.principal
     cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
-    cancels = [
-        write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))
-    ]
+    cancels = [write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))]
     facts = {domain: write.body() for domain, write in matching_writes}
     delivery_keys = [
         get_delivery_key(DeliveryTarget(domain, command_id, node))
@@ -328,9 +303,7 @@ def build_command_view(
         issuing_controller=fact.issuing_controller,
         issue_time=fact.issue_time,
         expire_time=timestamp(max(each.expire_time.ToMilliseconds() for each in facts.values())),
-        deliveries=command_pb2.DeliveryCounts(
-            **{state.name.lower(): count for state, count in states.items()}
-        ),
+        deliveries=command_pb2.DeliveryCounts(**{state.name.lower(): count for state, count in states.items()}),
         target_count=fact.target_count,
         finished_target_count=finished_count,
         done=finished_count >= fact.target_count,

@@ -30,9 +30,7 @@ def delivering_controller(table: AuthorityTable, domain: str) -> str | None:
 
 def delivered_domains(table: AuthorityTable, controller: str) -> frozenset[str]:
     """Returns the domains whose nodes a controller serves."""
-    return frozenset(
-        domain for domain in table.records if delivering_controller(table, domain) == controller
-    )
+    return frozenset(domain for domain in table.records if delivering_controller(table, domain) == controller)
 
 
 def resolve_targets(
@@ -55,9 +53,7 @@ def resolve_targets(
     check_target_count(sum(map(len, nodes_by_domain.values())))
     for domain in nodes_by_domain:
         if delivering_controller(state.authority, domain) is None:
-            raise DomainOutOfScope(
-                f"cannot deliver the command: domain {domain} has no controller", domain=domain
-            )
+            raise DomainOutOfScope(f"cannot deliver the command: domain {domain} has no controller", domain=domain)
     return nodes_by_domain
 
 
@@ -65,14 +61,11 @@ def check_target_count(total: int) -> None:
     """Raises `InvalidWrite` if a command has too many targets."""
     if total > MAX_TARGETS:
         raise InvalidWrite(
-            f"too many command targets: {total} (limit {MAX_TARGETS}); issue a separate command for "
-            "each domain"
+            f"too many command targets: {total} (limit {MAX_TARGETS}); issue a separate command for each domain"
         )
 
 
-def _resolve_node_ids(
-    state: FederationState, own_domain: str, ids: Iterable[str]
-) -> dict[str, tuple[str, ...]]:
+def _resolve_node_ids(state: FederationState, own_domain: str, ids: Iterable[str]) -> dict[str, tuple[str, ...]]:
     nodes_by_domain: dict[str, list[str]] = {}
     unknown_nodes: list[str] = []
     out_of_scope: list[str] = []
@@ -83,9 +76,7 @@ def _resolve_node_ids(
             unknown_nodes.append(node)
         elif not state.authority.is_within(placement.domain, own_domain):
             controller = delivering_controller(state.authority, placement.domain)
-            out_of_scope.append(
-                f"{node} (domain {placement.domain}, controller {controller or 'unknown'})"
-            )
+            out_of_scope.append(f"{node} (domain {placement.domain}, controller {controller or 'unknown'})")
         else:
             nodes_by_domain.setdefault(placement.domain, []).append(node)
     if unknown_nodes:

@@ -31,9 +31,7 @@ def estimate_connect_s(rtt_s: Any) -> Any:
     return np.minimum(CONNECT_ROUND_TRIPS * np.fmax(rtt_s, 0.0), MAX_CONNECT_S)
 
 
-def find_due_evidence(
-    columns: Columns, limits: Columns, now_s: float
-) -> tuple[tuple[LinkEvidence, Mask], ...]:
+def find_due_evidence(columns: Columns, limits: Columns, now_s: float) -> tuple[tuple[LinkEvidence, Mask], ...]:
     """Finds the nodes whose connectivity timers have expired. Returns (evidence, row mask) pairs.
 
     Each array in `limits` has either a single threshold for all rows, or one threshold per row.
@@ -46,19 +44,13 @@ def find_due_evidence(
     is_reachable = is_live | is_delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
     is_lost = ~is_linked & is_reachable & (disconnected_s >= limits["autonomous_after_s"])
     if is_lost.any():
-        is_lost &= disconnected_s >= limits["autonomous_after_s"] + estimate_connect_s(
-            columns["rtt"]
-        )
+        is_lost &= disconnected_s >= limits["autonomous_after_s"] + estimate_connect_s(columns["rtt"])
     overdue = ~is_linked & edge_cached & (now_s >= columns["overdue_at"])
     silent_s = now_s - np.fmax(columns["last_seen"], columns["expected_at"])
     silent = ~is_linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
     has_scheduled_connection = edge_cached & ~np.isnan(columns["expected_at"])
-    is_prolonged = has_scheduled_connection & (
-        now_s - columns["linked_at"] >= limits["steady_after_s"]
-    )
-    high_latency, low_latency = _detect_latency_changes(
-        columns, limits, is_linked, is_live, is_delayed, now_s
-    )
+    is_prolonged = has_scheduled_connection & (now_s - columns["linked_at"] >= limits["steady_after_s"])
+    high_latency, low_latency = _detect_latency_changes(columns, limits, is_linked, is_live, is_delayed, now_s)
     return (
         (LinkEvidence.LOST, is_lost),
         (LinkEvidence.CONNECTION_OVERDUE, overdue),
@@ -70,12 +62,7 @@ def find_due_evidence(
 
 
 def format_measurement(
-    evidence: LinkEvidence,
-    columns: Columns,
-    row: int,
-    limits: Thresholds,
-    disconnect_reason: str,
-    now_s: float,
+    evidence: LinkEvidence, columns: Columns, row: int, limits: Thresholds, disconnect_reason: str, now_s: float
 ) -> str:
     """Formats the measurement that caused a mode change, for the node's history.
 
@@ -103,21 +90,14 @@ def format_measurement(
             linked_s = now_s - columns["linked_at"][row]
             return f"connected for {linked_s:.1f} s, threshold {limits.steady_after_s:g} s"
         case LinkEvidence.ROUND_TRIP_LONG:
-            return (
-                f"round-trip time {columns['rtt'][row]:.3f} s, threshold {limits.delayed_rtt_s:g} s"
-            )
+            return f"round-trip time {columns['rtt'][row]:.3f} s, threshold {limits.delayed_rtt_s:g} s"
         case _:
             threshold_s = limits.delayed_rtt_s * limits.live_rtt_share
             return f"round-trip time {columns['rtt'][row]:.3f} s, threshold {threshold_s:g} s"
 
 
 def _detect_latency_changes(
-    columns: Columns,
-    limits: Columns,
-    is_linked: Mask,
-    is_live: Mask,
-    is_delayed: Mask,
-    now_s: float,
+    columns: Columns, limits: Columns, is_linked: Mask, is_live: Mask, is_delayed: Mask, now_s: float
 ) -> tuple[Mask, Mask]:
     """Returns two masks of connected nodes: those with sustained high latency, and those whose latency has recovered.
 
@@ -125,9 +105,7 @@ def _detect_latency_changes(
     """
     rtt, crossed_at = columns["rtt"], columns["rtt_crossed_at"]
     high_latency = is_linked & is_live & (rtt > limits["delayed_rtt_s"])
-    low_latency = (
-        is_linked & is_delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
-    )
+    low_latency = is_linked & is_delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
     has_crossed = high_latency | low_latency
     just_crossed = has_crossed & np.isnan(crossed_at)
     crossed_at[just_crossed] = now_s

@@ -58,19 +58,12 @@ TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
         PeerLinkState.UP, "data from the peer is current", reason="first_contact"
     ),
     **{
-        (state, evidence): Transition(
-            PeerLinkState.DOWN, "data from the peer may now be stale", reason=reason
-        )
+        (state, evidence): Transition(PeerLinkState.DOWN, "data from the peer may now be stale", reason=reason)
         for state in (PeerLinkState.NEW, PeerLinkState.UP)
-        for evidence, reason in (
-            (PeerEvidence.LOST, "connection_lost"),
-            (PeerEvidence.STALLED, SYNC_STALLED),
-        )
+        for evidence, reason in ((PeerEvidence.LOST, "connection_lost"), (PeerEvidence.STALLED, SYNC_STALLED))
     },
     (PeerLinkState.DOWN, PeerEvidence.BRIEF_CONTACT): Transition(
-        PeerLinkState.DOWN,
-        "the time of last contact is updated",
-        reason="scheduled_connection_closed",
+        PeerLinkState.DOWN, "the time of last contact is updated", reason="scheduled_connection_closed"
     ),
     **{
         (state, PeerEvidence.IN_SYNC): Transition(
@@ -167,25 +160,16 @@ class PeerLinks:
         self._peers: dict[str, _Peer] = {}
 
     def restore(
-        self,
-        peer: str,
-        state: PeerLinkState,
-        heard_s: float | None,
-        now_s: float,
-        next_sync: NextSync | None = None,
+        self, peer: str, state: PeerLinkState, heard_s: float | None, now_s: float, next_sync: NextSync | None = None
     ) -> None:
         """Adds a peer in its recorded state. `heard_s` is the time of last contact according to that record."""
         reported_s = None if state in (PeerLinkState.NEW, PeerLinkState.UP) else heard_s
-        self._peers[peer] = _Peer(
-            state, heard_s, reported_s, _new_rate_limiter(now_s), next_sync=next_sync
-        )
+        self._peers[peer] = _Peer(state, heard_s, reported_s, _new_rate_limiter(now_s), next_sync=next_sync)
 
     def __contains__(self, peer: str) -> bool:
         return peer in self._peers
 
-    def update(
-        self, peer: str, contact: PeerContact, limit_s: float, now_s: float
-    ) -> PeerChange | None:
+    def update(self, peer: str, contact: PeerContact, limit_s: float, now_s: float) -> PeerChange | None:
         """Updates the state of one link and returns the change to record, if any.
 
         A link is considered down after `limit_s` seconds without a session. The time is measured from the first call
@@ -193,9 +177,7 @@ class PeerLinks:
         """
         link = self._peers.get(peer)
         if link is None:
-            link = self._peers[peer] = _Peer(
-                PeerLinkState.NEW, None, None, _new_rate_limiter(now_s)
-            )
+            link = self._peers[peer] = _Peer(PeerLinkState.NEW, None, None, _new_rate_limiter(now_s))
         evidence, detail = _evaluate_contact(link, contact, limit_s, now_s)
         transition = TRANSITIONS.get((link.state, evidence)) if evidence is not None else None
         if transition is None or link.last_contact_s is None:
@@ -210,14 +192,7 @@ class PeerLinks:
         next_sync = None
         if transition.to is PeerLinkState.SCHEDULED:
             next_sync = link.next_sync = contact.next_sync
-        return PeerChange(
-            peer,
-            transition.to,
-            transition.reason,
-            detail,
-            heard_s,
-            next_sync,
-        )
+        return PeerChange(peer, transition.to, transition.reason, detail, heard_s, next_sync)
 
     def compute_next_update_s(self, peer: str, contact: PeerContact, now_s: float) -> float | None:
         """Returns when a link that was just updated with `contact` needs its next `update`, or None for never.
@@ -272,18 +247,13 @@ def _evaluate_contact(
         if now_s < next_sync.overdue_s:
             return None, ""
         interval, overdue_s = format_exact_duration(next_sync.interval_s), now_s - next_sync.due_s
-        return (
-            PeerEvidence.OVERDUE,
-            f"scheduled sync is {overdue_s:.0f} s overdue (interval {interval})",
-        )
+        return (PeerEvidence.OVERDUE, f"scheduled sync is {overdue_s:.0f} s overdue (interval {interval})")
     if contact.stall and link.state is not PeerLinkState.DOWN:
         return PeerEvidence.STALLED, contact.stall
     detail = f"no sync session for {disconnected_s:.1f} s, limit {timeout_s:g} s"
     if link.state is not PeerLinkState.DOWN:
         return PeerEvidence.LOST, detail
-    if link.reported_s is None or (
-        link.last_contact_s is not None and link.last_contact_s > link.reported_s
-    ):
+    if link.reported_s is None or (link.last_contact_s is not None and link.last_contact_s > link.reported_s):
         return PeerEvidence.BRIEF_CONTACT, detail
     return None, ""
 
@@ -310,9 +280,7 @@ class InSyncPeriod(NamedTuple):
         return self.until_s - self.since_s
 
 
-def append_period(
-    periods: Iterable[InSyncPeriod], latest_period: InSyncPeriod
-) -> list[InSyncPeriod]:
+def append_period(periods: Iterable[InSyncPeriod], latest_period: InSyncPeriod) -> list[InSyncPeriod]:
     """Returns the periods with `latest_period` appended, dropping earlier periods that are not longer
     than `latest_period`.
     """
@@ -326,7 +294,5 @@ def known_until_s(periods: Iterable[InSyncPeriod], report_delay_s: float) -> flo
     The peer needs up to `report_delay_s` to detect and report an outage of its own peers, for example after a restart.
     In-sync periods shorter than this delay are ignored, and the delay is subtracted from the end of each longer period.
     """
-    end_times_s = [
-        period.until_s - report_delay_s for period in periods if period.duration_s >= report_delay_s
-    ]
+    end_times_s = [period.until_s - report_delay_s for period in periods if period.duration_s >= report_delay_s]
     return max(end_times_s, default=None)

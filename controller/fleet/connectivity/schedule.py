@@ -47,15 +47,11 @@ class Schedule(NamedTuple):
     interval_ms: int
 
     @classmethod
-    def from_record(
-        cls, last_time: Timestamp, next_time: Timestamp, interval: Duration
-    ) -> Schedule:
+    def from_record(cls, last_time: Timestamp, next_time: Timestamp, interval: Duration) -> Schedule:
         """Builds a schedule from a record. Values are clamped, because any downstream controller may have
         written them.
         """
-        last_ms, next_ms = (
-            min(timestamp.ToMilliseconds(), LATEST_MS) for timestamp in (last_time, next_time)
-        )
+        last_ms, next_ms = (min(timestamp.ToMilliseconds(), LATEST_MS) for timestamp in (last_time, next_time))
         interval_ms = max(0, min(interval.ToMilliseconds(), int(MAX_INTERVAL_S * 1000)))
         return cls(last_ms, next_ms, interval_ms)
 
@@ -69,9 +65,7 @@ class Schedule(NamedTuple):
 
 def get_node_schedule(link: connectivity_pb2.LinkState) -> Schedule | None:
     """Returns a node's schedule if it is between scheduled connections and not overdue, otherwise None."""
-    if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED or not link.HasField(
-        "return_time"
-    ):
+    if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED or not link.HasField("return_time"):
         return None
     return Schedule.from_record(link.last_seen_time, link.return_time, link.sync_interval)
 

@@ -56,20 +56,12 @@ _LOST = Transition(
     "a disconnected node keeps running on its cached policies and buffers its reports",
     reason="connection_lost",
 )
-_STOPPED = Transition(
-    Mode.DISCONNECTED, "a stopped agent cannot operate autonomously", reason="agent_stopped"
-)
+_STOPPED = Transition(Mode.DISCONNECTED, "a stopped agent cannot operate autonomously", reason="agent_stopped")
 _RECONNECTED = Transition(
-    Mode.RETURNING,
-    "the backlog must be replayed before the node is live again",
-    reason="connection_detected",
+    Mode.RETURNING, "the backlog must be replayed before the node is live again", reason="connection_detected"
 )
-_REPLAYED = Transition(
-    Mode.LIVE, "all buffered reports have been received and applied", reason="replay_completed"
-)
-_HIGH_LATENCY = Transition(
-    Mode.DELAYED, "the node is connected, but latency is high", reason="latency_high"
-)
+_REPLAYED = Transition(Mode.LIVE, "all buffered reports have been received and applied", reason="replay_completed")
+_HIGH_LATENCY = Transition(Mode.DELAYED, "the node is connected, but latency is high", reason="latency_high")
 
 TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
     (Mode.UNKNOWN, LinkEvidence.LINKED): Transition(
@@ -81,17 +73,12 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
         (mode, LinkEvidence.LINKED_HIGH_LATENCY): _HIGH_LATENCY
         for mode in (Mode.UNKNOWN, Mode.EDGE_CACHED, Mode.AUTONOMOUS, Mode.DISCONNECTED)
     },
-    **{
-        (mode, LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY): _HIGH_LATENCY
-        for mode in (Mode.RETURNING, Mode.REPLAYING)
-    },
+    **{(mode, LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY): _HIGH_LATENCY for mode in (Mode.RETURNING, Mode.REPLAYING)},
     (Mode.DELAYED, LinkEvidence.ROUND_TRIP_SHORT): Transition(
         Mode.LIVE, "latency is back to normal", reason="latency_normal"
     ),
     (Mode.EDGE_CACHED, LinkEvidence.LINKED): Transition(
-        Mode.LIVE,
-        "the node switched from scheduled connections to a permanent connection",
-        reason="link_steady",
+        Mode.LIVE, "the node switched from scheduled connections to a permanent connection", reason="link_steady"
     ),
     (Mode.EDGE_CACHED, LinkEvidence.CONNECTION_PROLONGED): Transition(
         Mode.EDGE_CACHED,
@@ -99,30 +86,22 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
         reason="scheduled_connection_extended",
     ),
     (Mode.EDGE_CACHED, LinkEvidence.CONNECTION_FINISHED): Transition(
-        Mode.EDGE_CACHED,
-        "upstream controllers learn when the next connection is due",
-        reason=VISIT_COMPLETE,
+        Mode.EDGE_CACHED, "upstream controllers learn when the next connection is due", reason=VISIT_COMPLETE
     ),
     (Mode.EDGE_CACHED, LinkEvidence.CONNECTION_OVERDUE): Transition(
-        Mode.AUTONOMOUS,
-        "the connection interval and its grace period have elapsed",
-        reason="contact_overdue",
+        Mode.AUTONOMOUS, "the connection interval and its grace period have elapsed", reason="contact_overdue"
     ),
     (Mode.AUTONOMOUS, LinkEvidence.LINKED): Transition(
         Mode.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
     ),
     (Mode.AUTONOMOUS, LinkEvidence.SILENT_TOO_LONG): Transition(
-        Mode.DISCONNECTED,
-        "the node can no longer be assumed to be running",
-        reason="silent_too_long",
+        Mode.DISCONNECTED, "the node can no longer be assumed to be running", reason="silent_too_long"
     ),
     (Mode.DISCONNECTED, LinkEvidence.LINKED): Transition(
         Mode.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
     ),
     (Mode.RETURNING, LinkEvidence.BACKLOG_ARRIVES): Transition(
-        Mode.REPLAYING,
-        "the node is uploading the reports that it buffered while offline",
-        reason="replay_started",
+        Mode.REPLAYING, "the node is uploading the reports that it buffered while offline", reason="replay_started"
     ),
     (Mode.RETURNING, LinkEvidence.BACKLOG_REPLAYED): _REPLAYED,
     (Mode.REPLAYING, LinkEvidence.BACKLOG_REPLAYED): _REPLAYED,
@@ -132,17 +111,12 @@ TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
     },
     **{
         (mode, LinkEvidence.LINKED_ON_SCHEDULE): Transition(
-            Mode.EDGE_CACHED,
-            "the node runs from its cache and syncs periodically",
-            reason="connects_at_intervals",
+            Mode.EDGE_CACHED, "the node runs from its cache and syncs periodically", reason="connects_at_intervals"
         )
         for mode in Mode
         if mode is not Mode.EDGE_CACHED
     },
-    **{
-        (mode, LinkEvidence.LOST): _LOST
-        for mode in (Mode.LIVE, Mode.DELAYED, Mode.RETURNING, Mode.REPLAYING)
-    },
+    **{(mode, LinkEvidence.LOST): _LOST for mode in (Mode.LIVE, Mode.DELAYED, Mode.RETURNING, Mode.REPLAYING)},
     **{
         (mode, LinkEvidence.STOPPED): _STOPPED
         for mode in (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING)

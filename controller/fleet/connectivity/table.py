@@ -14,11 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.due import (
-    estimate_connect_s,
-    find_due_evidence,
-    format_measurement,
-)
+from controller.fleet.connectivity.due import estimate_connect_s, find_due_evidence, format_measurement
 from controller.fleet.connectivity.schedule import grace_s
 from controller.fleet.connectivity.spectrum import TRANSITIONS, LinkEvidence, Mode, Thresholds
 from controller.fleet.connectivity.timing import LinkTiming
@@ -117,9 +113,7 @@ _CONNECTION_LOST = Disconnect("connection_lost", "")
 class ConnectivityTable:
     """Tracks the connectivity of a controller's nodes. `domains` overrides the `default` thresholds per domain."""
 
-    def __init__(
-        self, default: Thresholds | None = None, domains: Mapping[str, Thresholds] | None = None
-    ) -> None:
+    def __init__(self, default: Thresholds | None = None, domains: Mapping[str, Thresholds] | None = None) -> None:
         domains = domains or {}
         self.default = default or Thresholds()
         self._configured_profiles = [self.default, *domains.values()]
@@ -149,16 +143,11 @@ class ConnectivityTable:
         self._disconnects.clear()
         self._free_rows.clear()
         self._domains: dict[str, int] = {"": 0}
-        self._columns = {
-            name: np.full(INITIAL_ROWS, default, dtype)
-            for name, (dtype, default) in _COLUMNS.items()
-        }
+        self._columns = {name: np.full(INITIAL_ROWS, default, dtype) for name, (dtype, default) in _COLUMNS.items()}
 
     def apply_timing(self, timing: LinkTiming) -> None:
         """Adapts the thresholds to the heartbeat timing, and keeps the RTT smoothing period constant."""
-        self._set_profiles(
-            [timing.adapt_thresholds(profile) for profile in self._configured_profiles]
-        )
+        self._set_profiles([timing.adapt_thresholds(profile) for profile in self._configured_profiles])
         self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
 
     def _set_profiles(self, profiles: list[Thresholds]) -> None:
@@ -206,9 +195,7 @@ class ConnectivityTable:
         if interval_s is not None:
             columns["interval"][row] = interval_s
             earliest_s = return_by_s + interval_s * (expected_s <= return_by_s)
-            self._set_next_connection(
-                row, expected_s if math.isfinite(expected_s) else return_by_s, earliest_s
-            )
+            self._set_next_connection(row, expected_s if math.isfinite(expected_s) else return_by_s, earliest_s)
         columns["mode"][row] = mode
         columns["last_seen"][row] = _NAN if last_seen_s is None else last_seen_s
         columns["disconnected_at"][row] = absent_from_s
@@ -226,13 +213,7 @@ class ConnectivityTable:
     # Link events.
 
     def record_connect(
-        self,
-        node: str,
-        domain: str,
-        backlog: int,
-        now_s: float,
-        rtt_s: float = 0.0,
-        interval_s: float = 0.0,
+        self, node: str, domain: str, backlog: int, now_s: float, rtt_s: float = 0.0, interval_s: float = 0.0
     ) -> ModeChange | None:
         """Records that a node has connected, and returns the resulting mode change, if any.
 
@@ -269,10 +250,7 @@ class ConnectivityTable:
             columns["rtt"][row], detail = rtt_s, f"{detail}; round-trip time {rtt_s:.3f} s"
         if interval_s:
             return self._transition(
-                row,
-                LinkEvidence.LINKED_ON_SCHEDULE,
-                f"connects every {interval_s:g} s; {detail}",
-                now_s,
+                row, LinkEvidence.LINKED_ON_SCHEDULE, f"connects every {interval_s:g} s; {detail}", now_s
             )
         evidence = LinkEvidence.LINKED_WITH_BACKLOG if has_backlog else link_evidence
         change = self._transition(row, evidence, f"connected; {detail}", now_s)
@@ -299,9 +277,7 @@ class ConnectivityTable:
         if rtt_s is not None:
             previous_rtt = columns["rtt"][row]
             columns["rtt"][row] = (
-                rtt_s
-                if math.isnan(previous_rtt)
-                else previous_rtt + self._rtt_weight * (rtt_s - previous_rtt)
+                rtt_s if math.isnan(previous_rtt) else previous_rtt + self._rtt_weight * (rtt_s - previous_rtt)
             )
         self._set_backlog(row, backlog, now_s)
 
@@ -331,9 +307,7 @@ class ConnectivityTable:
             new_rtts, measured_rows = rtts_s[has_rtt], rows[has_rtt]
             previous_rtts = columns["rtt"][measured_rows]
             smoothed_rtts = previous_rtts + self._rtt_weight * (new_rtts - previous_rtts)
-            columns["rtt"][measured_rows] = np.where(
-                np.isnan(previous_rtts), new_rtts, smoothed_rtts
-            )
+            columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), new_rtts, smoothed_rtts)
         columns["backlog"][rows] = backlogs
         columns["in_sync_at"][rows[backlogs == 0]] = now_s
 
@@ -351,9 +325,7 @@ class ConnectivityTable:
         if row is not None and not self._columns["replay_done"][row]:
             self._columns["replay_at"][row] = now_s
 
-    def record_replay_progress(
-        self, node: str, report_count: int, now_s: float
-    ) -> ModeChange | None:
+    def record_replay_progress(self, node: str, report_count: int, now_s: float) -> ModeChange | None:
         """Records replay progress. `report_count` is the total number of reports received so far."""
         row = self._rows.get(node)
         if row is None:
@@ -368,9 +340,7 @@ class ConnectivityTable:
         evidence = f"received {replayed_count} of {total} buffered reports"
         return self._transition(row, LinkEvidence.BACKLOG_ARRIVES, evidence, now_s)
 
-    def record_replay_complete(
-        self, node: str, now_s: float, rtt_s: float = 0.0
-    ) -> ModeChange | None:
+    def record_replay_complete(self, node: str, now_s: float, rtt_s: float = 0.0) -> ModeChange | None:
         """Records that the node's backlog has been applied. `rtt_s` is the round-trip time of the handshake."""
         row = self._rows.get(node)
         if row is None:
@@ -381,21 +351,11 @@ class ConnectivityTable:
         elapsed_s = max(0.0, now_s - columns["replay_at"][row])
         detail = f"replayed all {total} reports in {elapsed_s:.1f} s"
         is_high_latency = rtt_s > self._profiles[columns["profile"][row]].delayed_rtt_s
-        evidence = (
-            LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY
-            if is_high_latency
-            else LinkEvidence.BACKLOG_REPLAYED
-        )
+        evidence = LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY if is_high_latency else LinkEvidence.BACKLOG_REPLAYED
         return self._transition(row, evidence, detail, now_s)
 
     def record_disconnect(
-        self,
-        node: str,
-        disconnect: Disconnect,
-        now_s: float,
-        *,
-        stopped: bool,
-        return_s: float | None = None,
+        self, node: str, disconnect: Disconnect, now_s: float, *, stopped: bool, return_s: float | None = None
     ) -> ModeChange | None:
         """Records that a node has disconnected, and returns the resulting mode change, if any.
 
@@ -431,9 +391,7 @@ class ConnectivityTable:
         """Applies time-based mode changes and yields them in batches. The table may be modified between batches."""
         first_row = 0
         while first_row < len(self._nodes):
-            yield self._sweep_rows(
-                first_row, min(first_row + SWEEP_BATCH_ROWS, len(self._nodes)), now_s
-            )
+            yield self._sweep_rows(first_row, min(first_row + SWEEP_BATCH_ROWS, len(self._nodes)), now_s)
             first_row += SWEEP_BATCH_ROWS
 
     def _sweep_rows(self, first_row: int, end_row: int, now_s: float) -> list[ModeChange]:
@@ -491,19 +449,13 @@ class ConnectivityTable:
         columns = self._columns
         mask = (columns["backlog"] >= min_reports) & ~np.isnan(columns["linked_at"])
         return [
-            (
-                self._nodes[row],
-                int(columns["backlog"][row]),
-                _nan_to_none(columns["in_sync_at"][row]),
-            )
+            (self._nodes[row], int(columns["backlog"][row]), _nan_to_none(columns["in_sync_at"][row]))
             for row in np.flatnonzero(mask).tolist()
         ]
 
     # Rows.
 
-    def _transition(
-        self, row: int, evidence: LinkEvidence, detail: str, now_s: float
-    ) -> ModeChange | None:
+    def _transition(self, row: int, evidence: LinkEvidence, detail: str, now_s: float) -> ModeChange | None:
         """Applies `evidence` to a node's state machine, and returns the resulting mode change, if any."""
         columns = self._columns
         previous_mode = Mode(columns["mode"][row])
@@ -539,9 +491,7 @@ class ConnectivityTable:
     def _set_next_connection(self, row: int, expected_s: float, earliest_s: float) -> None:
         """Sets when the next scheduled connection is due. The grace period starts no earlier than `earliest_s`."""
         columns = self._columns
-        allowed_delay_s = grace_s(columns["interval"][row]) + estimate_connect_s(
-            columns["rtt"][row]
-        )
+        allowed_delay_s = grace_s(columns["interval"][row]) + estimate_connect_s(columns["rtt"][row])
         columns["expected_at"][row] = expected_s
         columns["overdue_at"][row] = max(expected_s, earliest_s) + allowed_delay_s
 

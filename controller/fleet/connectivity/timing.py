@@ -53,9 +53,7 @@ class LinkTiming:
     def node_silence_s(self) -> float:
         """How long the controller waits for a frame from a node before it closes the link."""
         interval_s = self.interval_s
-        return interval_s + max(
-            MIN_GRACE_INTERVALS * self.min_interval_s, GRACE_FRACTION * interval_s
-        )
+        return interval_s + max(MIN_GRACE_INTERVALS * self.min_interval_s, GRACE_FRACTION * interval_s)
 
     @property
     def leader_silence_s(self) -> float:
@@ -64,9 +62,7 @@ class LinkTiming:
         This is at least the lease TTL, because no new leader can be elected before the lease expires.
         """
         interval_s = self.interval_s
-        return max(
-            self.lease_ttl_s, interval_s + max(self.min_interval_s, GRACE_FRACTION * interval_s)
-        )
+        return max(self.lease_ttl_s, interval_s + max(self.min_interval_s, GRACE_FRACTION * interval_s))
 
     @property
     def spread_s(self) -> float:

@@ -102,9 +102,7 @@ def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
     return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
 
 
-def can_delay_changes(
-    levels: Sequence[ConstraintLevel], *, has_groups: bool, is_air_gapped: bool
-) -> bool:
+def can_delay_changes(levels: Sequence[ConstraintLevel], *, has_groups: bool, is_air_gapped: bool) -> bool:
     """Returns whether a change may wait for a window, a freeze, battery charge, a redundancy group or a bundle.
 
     `has_groups` is whether the domain has redundancy groups. The result is false for an observe-only domain, which
@@ -116,9 +114,7 @@ def can_delay_changes(
         has_groups
         or is_air_gapped
         or any(
-            level.freezes
-            or level.constraints.maintenance_window
-            or level.constraints.min_battery_pct
+            level.freezes or level.constraints.maintenance_window or level.constraints.min_battery_pct
             for level in levels
         )
     )
@@ -156,17 +152,8 @@ def check_change_allowed(
         has_started: Whether the change is already in progress, in which case it may continue until the window closes.
         obeys_windows: If false, maintenance windows are ignored.
     """
-    node_level = ConstraintLevel(
-        effective.decided_by.get("constraints", ""), effective.desired.constraints
-    )
-    levels = [
-        *(
-            get_inherited_constraints(state_view, domain)
-            if domain_levels is None
-            else domain_levels
-        ),
-        node_level,
-    ]
+    node_level = ConstraintLevel(effective.decided_by.get("constraints", ""), effective.desired.constraints)
+    levels = [*(get_inherited_constraints(state_view, domain) if domain_levels is None else domain_levels), node_level]
     levels = levels if obeys_windows else without_windows(levels)
     report_write = find_latest_report(state_view, domain, subject)
     report = node_pb2.ActualState() if report_write is None else report_write.body()
@@ -192,9 +179,7 @@ def check_change_allowed(
     return ChangeVerdict((*reasons, *unmet_conditions), None if unmet_conditions else until_ms)
 
 
-def find_allowed_period(
-    levels: Iterable[ConstraintLevel], at_ms: int, needed_ms: int = 1
-) -> AllowedPeriod | None:
+def find_allowed_period(levels: Iterable[ConstraintLevel], at_ms: int, needed_ms: int = 1) -> AllowedPeriod | None:
     """Returns the first period, starting at or after `at_ms`, in which all levels allow a change that takes
     `needed_ms`.
 
@@ -241,9 +226,7 @@ def _without_window(constraints: node_pb2.Constraints) -> node_pb2.Constraints:
     return other_constraints
 
 
-def _iter_allowed_periods(
-    level: ConstraintLevel, at_ms: int
-) -> Iterator[tuple[AllowedPeriod, str]]:
+def _iter_allowed_periods(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[AllowedPeriod, str]]:
     """Yields the current or next allowed period for each of a level's windows and freezes.
 
     Each period is paired with a message that explains why a change must wait for it.
@@ -271,9 +254,7 @@ def _iter_allowed_periods(
 
 
 def _unmet_conditions(
-    levels: Sequence[ConstraintLevel],
-    runtime: node_pb2.RuntimeState,
-    mode: connectivity_pb2.ConnectivityMode,
+    levels: Sequence[ConstraintLevel], runtime: node_pb2.RuntimeState, mode: connectivity_pb2.ConnectivityMode
 ) -> Iterator[str]:
     """Yields a message for each battery or connectivity constraint that the node does not meet."""
     min_pct = get_required_battery_pct(levels)

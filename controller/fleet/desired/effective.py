@@ -30,12 +30,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.documents import Keys, leaf_paths, merge
-from controller.fleet.drift_waivers import (
-    COMPONENTS_FIELD,
-    CONFIGURATION_FIELD,
-    UPDATER_FIELD,
-    VERSION_FIELD,
-)
+from controller.fleet.drift_waivers import COMPONENTS_FIELD, CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.history import PolicyHistory, Revision, histories_on_path
 from controller.fleet.state_view import StateView, committed_state, exists
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
@@ -141,14 +136,8 @@ class NodeDeclaration(NamedTuple):
 
     def select(self, candidates: Collection[PolicyAtRevision]) -> list[PolicyAtRevision]:
         """Returns the policies that match the node, plus the nearest policy with the ID that the node references."""
-        referenced_policies = [
-            policy for policy in candidates if policy.policy == self.override.policy
-        ][-1:]
-        return [
-            policy
-            for policy in candidates
-            if policy in referenced_policies or self.matches(policy.spec)
-        ]
+        referenced_policies = [policy for policy in candidates if policy.policy == self.override.policy][-1:]
+        return [policy for policy in candidates if policy in referenced_policies or self.matches(policy.spec)]
 
     def merge(self, policies: Sequence[PolicyAtRevision]) -> EffectiveState:
         """Merges the result of `select` with the override."""
@@ -166,22 +155,14 @@ def read_node_declaration(state_view: StateView, domain: str, subject: str) -> N
 
 def get_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Returns the current revisions of the policies of a domain and its ancestors, ordered by `sort_by_precedence`."""
-    return get_policies_at_revisions(
-        (history, history.current) for history in histories_on_path(state_view, domain)
-    )
+    return get_policies_at_revisions((history, history.current) for history in histories_on_path(state_view, domain))
 
 
-def get_policies_at_revisions(
-    revisions: Iterable[tuple[PolicyHistory, Revision | None]],
-) -> list[PolicyAtRevision]:
+def get_policies_at_revisions(revisions: Iterable[tuple[PolicyHistory, Revision | None]]) -> list[PolicyAtRevision]:
     """Returns the policies at the given revisions, ordered by `sort_by_precedence`. Deleted policies are omitted."""
     return sort_by_precedence(
         PolicyAtRevision(
-            history.owner,
-            history.policy,
-            history.get_effective_spec(revision),
-            revision.id,
-            revision.time_ms,
+            history.owner, history.policy, history.get_effective_spec(revision), revision.id, revision.time_ms
         )
         for history, revision in revisions
         if revision is not None and not revision.is_deletion
@@ -204,27 +185,19 @@ def sort_by_precedence(policies: Iterable[PolicyAtRevision]) -> list[PolicyAtRev
     return sorted_policies
 
 
-def list_domain_policies(
-    state_view: StateView, domain: str
-) -> list[tuple[str, Write, policy_pb2.PolicySpec]]:
+def list_domain_policies(state_view: StateView, domain: str) -> list[tuple[str, Write, policy_pb2.PolicySpec]]:
     """Returns the subject, winning write and spec of each of a domain's policies, including unapproved changes."""
     writes = {
         subject.partition("/")[2]: write
         for subject in committed_state(state_view).iter_subjects(domain, "policies")
-        if (write := state_view.winner(Key(domain, subject, POLICY)))
-        and exists(state_view, domain, subject)
+        if (write := state_view.winner(Key(domain, subject, POLICY))) and exists(state_view, domain, subject)
     }
-    sorted_policies = sort_by_precedence(
-        PolicyAtRevision(domain, name, write.body()) for name, write in writes.items()
-    )
+    sorted_policies = sort_by_precedence(PolicyAtRevision(domain, name, write.body()) for name, write in writes.items())
     return [(policy.key.subject, writes[policy.policy], policy.spec) for policy in sorted_policies]
 
 
 def select_node_policies(
-    state_view: StateView,
-    domain: str,
-    subject: str,
-    candidates: Collection[PolicyAtRevision] | None = None,
+    state_view: StateView, domain: str, subject: str, candidates: Collection[PolicyAtRevision] | None = None
 ) -> list[PolicyAtRevision]:
     """Returns the policies that apply to a node, from the root down.
 
@@ -241,10 +214,7 @@ def get_referenced_policy_id(state_view: StateView, domain: str, subject: str) -
 
 
 def effective_state(
-    state_view: StateView,
-    domain: str,
-    subject: str,
-    candidates: Collection[PolicyAtRevision] | None = None,
+    state_view: StateView, domain: str, subject: str, candidates: Collection[PolicyAtRevision] | None = None
 ) -> EffectiveState:
     """Returns a node's desired state by merging its policies and its override.
 
@@ -255,9 +225,7 @@ def effective_state(
         candidates: The policies to select from. Defaults to `get_policies_on_path`.
     """
     node = read_node_declaration(state_view, domain, subject)
-    policies = node.select(
-        get_policies_on_path(state_view, domain) if candidates is None else candidates
-    )
+    policies = node.select(get_policies_on_path(state_view, domain) if candidates is None else candidates)
     return node.merge(policies)
 
 
@@ -293,10 +261,7 @@ def list_declared_fields(declaration: StateDeclaration) -> list[GovernedField]:
     """Returns the governed fields that a declaration sets."""
     fields = [_CONSTRAINTS] if declaration.HasField("constraints") else []
     for name in sorted(declaration.components):
-        fields += [
-            GovernedField(descriptor.name, name)
-            for descriptor, _ in declaration.components[name].ListFields()
-        ]
+        fields += [GovernedField(descriptor.name, name) for descriptor, _ in declaration.components[name].ListFields()]
     return fields
 
 
@@ -341,9 +306,7 @@ def _merge(sources: Sequence[_Source], policies: Sequence[PolicyAtRevision]) -> 
             is_patch = is_merge_mode and governed_field.name == CONFIGURATION_FIELD
             contribution = Contribution(source, declaration, value, is_patch)
             contributions.setdefault(governed_field, []).append(contribution)
-    for governed_field in [
-        governed for governed in contributions if governed.name == UPDATER_FIELD
-    ]:
+    for governed_field in [governed for governed in contributions if governed.name == UPDATER_FIELD]:
         _resolve_removal(contributions, governed_field, policies)
     desired = node_pb2.DesiredState()
     for governed_field, values in contributions.items():
@@ -352,19 +315,13 @@ def _merge(sources: Sequence[_Source], policies: Sequence[PolicyAtRevision]) -> 
         elif governed_field.name == CONFIGURATION_FIELD:
             _merge_documents(governed_field.containing_message(desired).configuration, values)
         else:
-            setattr(
-                governed_field.containing_message(desired), governed_field.name, values[-1].value
-            )
-    decided_by = {
-        str(governed_field): values[-1].source for governed_field, values in contributions.items()
-    }
+            setattr(governed_field.containing_message(desired), governed_field.name, values[-1].value)
+    decided_by = {str(governed_field): values[-1].source for governed_field, values in contributions.items()}
     return EffectiveState(desired, decided_by, tuple(policies), contributions)
 
 
 def _resolve_removal(
-    contributions: _Contributions,
-    updater_field: GovernedField,
-    policies: Sequence[PolicyAtRevision],
+    contributions: _Contributions, updater_field: GovernedField, policies: Sequence[PolicyAtRevision]
 ) -> None:
     """Drops the version and configuration of a component that is marked for removal.
 

@@ -7,11 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
-from controller.fleet.desired.effective import (
-    StateDeclaration,
-    get_declared_versions,
-    get_policies_on_path,
-)
+from controller.fleet.desired.effective import StateDeclaration, get_declared_versions, get_policies_on_path
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.v1 import artifact_pb2, node_pb2, plan_pb2
 
@@ -30,9 +26,7 @@ class ReviewedRelease(NamedTuple):
     allow_incomplete_scan: bool = False
 
     @classmethod
-    def from_spec(
-        cls, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec
-    ) -> ReviewedRelease:
+    def from_spec(cls, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec) -> ReviewedRelease:
         """Creates a release from an artifact's name and spec."""
         return cls(domain, artifact, spec.SerializeToString(deterministic=True))
 
@@ -63,27 +57,19 @@ class ReleaseReview(Protocol):
         """Returns the vulnerabilities that an update fixes and introduces. The node count is left unset."""
 
 
-def requested_versions(
-    supply_policy: AdmissionPolicy, domain: str, value: StateDeclaration
-) -> Versions:
+def requested_versions(supply_policy: AdmissionPolicy, domain: str, value: StateDeclaration) -> Versions:
     """Returns the versions that a declaration requests, directly or through a referenced policy."""
     declarations: list[StateDeclaration] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
         policies = get_policies_on_path(supply_policy.state_view, domain)
-        declarations[:0] = [policy.spec for policy in policies if policy.policy == value.policy][
-            -1:
-        ]
+        declarations[:0] = [policy.spec for policy in policies if policy.policy == value.policy][-1:]
     versions = {
-        field: version
-        for declaration in declarations
-        for field, version in get_declared_versions(declaration).items()
+        field: version for declaration in declarations for field, version in get_declared_versions(declaration).items()
     }
     return {(field.component, version) for field, version in versions.items()}
 
 
-def resolve_releases(
-    supply_policy: AdmissionPolicy, domain: str, versions: Versions
-) -> Iterator[ReviewedRelease]:
+def resolve_releases(supply_policy: AdmissionPolicy, domain: str, versions: Versions) -> Iterator[ReviewedRelease]:
     """Yields every release that one of `versions` can resolve to in a domain."""
     for component, version in sorted(versions):
         for artifact in supply_policy.index.artifacts(domain, version, component):

@@ -53,22 +53,17 @@ class _PolicySoftware(NamedTuple):
 def get_declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredRelease]:
     """Returns the software that an override or a policy declares."""
     versions = (
-        DeclaredRelease(field.component, version)
-        for field, version in get_declared_versions(declaration).items()
+        DeclaredRelease(field.component, version) for field, version in get_declared_versions(declaration).items()
     )
     updaters = (
-        DeclaredRelease(name, "", spec.updater)
-        for name, spec in declaration.components.items()
-        if spec.updater
+        DeclaredRelease(name, "", spec.updater) for name, spec in declaration.components.items() if spec.updater
     )
     return frozenset((*versions, *updaters))
 
 
 def stable_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Like `get_policies_on_path`, but returns the stable revisions, which new, retagged and moved nodes get."""
-    return get_policies_at_revisions(
-        (history, history.stable) for history in histories_on_path(state_view, domain)
-    )
+    return get_policies_at_revisions((history, history.stable) for history in histories_on_path(state_view, domain))
 
 
 def written_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
@@ -94,27 +89,20 @@ def added_releases(
     added: set[DeclaredRelease] = set()
     for load_policies in (get_policies_on_path, stable_policies_on_path):
         old_releases, new_releases = (
-            get_declared_releases(
-                node.merge(node.select(load_policies(new_view, node.domain))).desired
-            )
+            get_declared_releases(node.merge(node.select(load_policies(new_view, node.domain))).desired)
             for node in (old_declaration, new_declaration)
         )
         added |= new_releases - old_releases
     return added
 
 
-def may_change_versions(
-    old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]
-) -> bool:
+def may_change_versions(old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]) -> bool:
     """Returns whether a policy change could give any existing or future node a different version.
 
     No nodes are read. Removing all versions from the lowest-precedence policy is safe, because that exposes no other
     version.
     """
-    old_software, new_software = (
-        _collect_policy_software(old_policies),
-        _collect_policy_software(new_policies),
-    )
+    old_software, new_software = (_collect_policy_software(old_policies), _collect_policy_software(new_policies))
     lowest_precedence = next((entry for entry in old_software if not entry.enforced), None)
     if (
         lowest_precedence is None
@@ -124,15 +112,10 @@ def may_change_versions(
         or [entry.policy for entry in old_software].count(lowest_precedence.policy) > 1
     ):
         return new_software != old_software
-    return new_software not in (
-        old_software,
-        [entry for entry in old_software if entry is not lowest_precedence],
-    )
+    return new_software not in (old_software, [entry for entry in old_software if entry is not lowest_precedence])
 
 
-def describe_exposed_purge(
-    old: EffectiveState, new: EffectiveState, intended: Collection[str] = ()
-) -> str:
+def describe_exposed_purge(old: EffectiveState, new: EffectiveState, intended: Collection[str] = ()) -> str:
     """Returns an error message if a previously overridden purge would now take effect, otherwise an empty string.
 
     Purges declared by the resources in `intended` are ignored.
@@ -143,10 +126,7 @@ def describe_exposed_purge(
             field.name == UPDATER_FIELD
             and values[-1].value == PURGED
             and source not in intended
-            and any(
-                (contribution.source, contribution.value) == (source, PURGED)
-                for contribution in old_values
-            )
+            and any((contribution.source, contribution.value) == (source, PURGED) for contribution in old_values)
             and old_values[-1].value != PURGED
         ):
             return (
@@ -163,9 +143,5 @@ def _collect_policy_software(policies: Sequence[PolicyAtRevision]) -> list[_Poli
     for policy in policies:
         spec, releases = policy.spec, get_declared_releases(policy.spec)
         if releases or any(entry.policy == policy.policy for entry in entries):
-            entries.append(
-                _PolicySoftware(
-                    policy.domain, policy.policy, releases, frozenset(spec.tags), spec.enforced
-                )
-            )
+            entries.append(_PolicySoftware(policy.domain, policy.policy, releases, frozenset(spec.tags), spec.enforced))
     return entries

@@ -24,9 +24,7 @@ def contributions_by_key(contributions: Sequence[Contribution]) -> dict[Keys, Co
     return dict(_flatten(tree, ()))
 
 
-def find_winning_contributions(
-    contributions: Sequence[Contribution], keys: Keys = ()
-) -> dict[Keys, Contribution]:
+def find_winning_contributions(contributions: Sequence[Contribution], keys: Keys = ()) -> dict[Keys, Contribution]:
     """Returns the winning contribution for each key path under `keys`.
 
     If the field has no value under `keys`, returns the last contribution that replaces the whole field, if any.
@@ -36,15 +34,11 @@ def find_winning_contributions(
         for path, contribution in contributions_by_key(contributions).items()
         if is_within(path, keys) or is_within(keys, path)
     }
-    replacements = [
-        contribution for contribution in contributions if not (contribution.is_patch and keys)
-    ]
+    replacements = [contribution for contribution in contributions if not (contribution.is_patch and keys)]
     return matches or ({keys: replacements[-1]} if replacements else {})
 
 
-def _record_contribution(
-    tree: dict[str, Any], document: Struct, contribution: Contribution
-) -> None:
+def _record_contribution(tree: dict[str, Any], document: Struct, contribution: Contribution) -> None:
     for key, value in document.fields.items():
         has_keys = isinstance(tree.get(key), dict)
         if value.struct_value.fields:

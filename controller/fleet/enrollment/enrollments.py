@@ -14,12 +14,7 @@ from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment import hardware, tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
-from controller.fleet.enrollment.stages import (
-    EnrollmentStage,
-    EnrollmentStep,
-    advance_stage,
-    evaluate_stage,
-)
+from controller.fleet.enrollment.stages import EnrollmentStage, EnrollmentStep, advance_stage, evaluate_stage
 from controller.fleet.node_flags import MAY_NEED_REVIEW, list_flagged
 from controller.fleet.state_view import (
     StateView,
@@ -57,10 +52,7 @@ MAX_PENDING_PER_NODE = 4
 _TPM_ID_DIGITS = 20
 _TPM_ID = re.compile(f"tpm-[0-9a-f]{{{_TPM_ID_DIGITS}}}")
 
-KINDS = {
-    enrollment_pb2.ENROLLMENT_KIND_NODE: Kind.NODE,
-    enrollment_pb2.ENROLLMENT_KIND_RELAY: Kind.RELAY,
-}
+KINDS = {enrollment_pb2.ENROLLMENT_KIND_NODE: Kind.NODE, enrollment_pb2.ENROLLMENT_KIND_RELAY: Kind.RELAY}
 
 Record = facts_pb2.EnrollmentRecord
 
@@ -78,11 +70,7 @@ _TOKEN_QUEUE = ApprovalQueue("machines with tokens", MAX_PENDING)
 
 def select_queue(record: Record) -> ApprovalQueue:
     """Returns the queue that a pending enrollment belongs to."""
-    if (
-        record.HasField("tpm")
-        and record.tpm.case != tpm_pb2.TPM_CASE_NEW
-        and not record.tpm.needs_approval
-    ):
+    if record.HasField("tpm") and record.tpm.case != tpm_pb2.TPM_CASE_NEW and not record.tpm.needs_approval:
         return ApprovalQueue(f"TPMs for node {record.tpm.node}", MAX_PENDING_PER_NODE)
     if record.token or not record.HasField("tpm"):
         return _TOKEN_QUEUE
@@ -100,8 +88,7 @@ def check_not_reserved(node: str) -> None:
     """Raises `EnrollmentRejected` if a node name has the form reserved for TPM enrollment IDs."""
     if _TPM_ID.fullmatch(node):
         raise EnrollmentRejected(
-            "ENROLLMENT_NAME_TAKEN",
-            f"node name {node} is reserved for TPM enrollments; choose a different name",
+            "ENROLLMENT_NAME_TAKEN", f"node name {node} is reserved for TPM enrollments; choose a different name"
         )
 
 
@@ -197,8 +184,7 @@ def admit(
     needs_approval = token.spec.needs_approval or not (token.spec.node or is_open)
     if needs_approval and pending >= MAX_PENDING:
         raise QueueFull(
-            f"too many machines ({pending}) are awaiting approval in domain {own_domain}; approve or "
-            "reject them first",
+            f"too many machines ({pending}) are awaiting approval in domain {own_domain}; approve or reject them first",
             domain=own_domain,
         )
     record = Record(
@@ -213,14 +199,10 @@ def admit(
     )
     if not needs_approval:
         record.certificate = issue_certificate(KINDS[token.spec.kind])
-    return EnrollmentDecision(
-        EnrollmentStage(record.stage), record, tokens.record_use(token, applicant.node, now_ms)
-    )
+    return EnrollmentDecision(EnrollmentStage(record.stage), record, tokens.record_use(token, applicant.node, now_ms))
 
 
-def _check_software_key_allowed(
-    state_view: StateView, token: tokens.Record, applicant: TokenApplicant
-) -> None:
+def _check_software_key_allowed(state_view: StateView, token: tokens.Record, applicant: TokenApplicant) -> None:
     """Raises `EnrollmentRejected` if the node is required to use hardware keys.
 
     Relays are exempt, because they do not support hardware keys.
@@ -244,10 +226,7 @@ def _check_software_key_allowed(
 
 
 def _admit_repeated(
-    existing_record: Record,
-    applicant: TokenApplicant,
-    now_ms: int,
-    issue_certificate: IssueCertificate,
+    existing_record: Record, applicant: TokenApplicant, now_ms: int, issue_certificate: IssueCertificate
 ) -> EnrollmentDecision:
     """Handles a repeated enrollment request with the same token and key.
 
@@ -264,9 +243,7 @@ def _admit_repeated(
         )
     if stage is EnrollmentStage.EXPIRED:
         raise EnrollmentRejected(
-            "ENROLLMENT_EXPIRED",
-            "the enrollment expired before it was completed; request a new token",
-            subject=subject,
+            "ENROLLMENT_EXPIRED", "the enrollment expired before it was completed; request a new token", subject=subject
         )
     if stage is EnrollmentStage.APPROVED:
         issued_record = deepcopy(existing_record)
@@ -286,9 +263,7 @@ def _check_name_is_free(
     domain's certificates are also valid.
     """
     node = f"nodes/{applicant.node}"
-    is_in_progress = existing_record is not None and evaluate_stage(
-        existing_record, now_ms
-    ) not in (
+    is_in_progress = existing_record is not None and evaluate_stage(existing_record, now_ms) not in (
         EnrollmentStage.REJECTED,
         EnrollmentStage.EXPIRED,
     )
@@ -306,9 +281,7 @@ def name_taken_error(node: str) -> EnrollmentRejected:
     )
 
 
-def apply_decision(
-    record: Record, step: EnrollmentStep, now_ms: int, principal: str, reason: str, name: str
-) -> Record:
+def apply_decision(record: Record, step: EnrollmentStep, now_ms: int, principal: str, reason: str, name: str) -> Record:
     """Returns a copy of an enrollment record with an operator's decision applied.
 
     Args:
@@ -424,10 +397,7 @@ class EnrollmentIndex:
             expiries = self._token_expiries.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)
-            is_active, expire_time = (
-                record.stage == int(EnrollmentStage.PENDING),
-                record.expire_time,
-            )
+            is_active, expire_time = (record.stage == int(EnrollmentStage.PENDING), record.expire_time)
             if previous_queue := self._queues.pop(key, None):
                 self._pending_expiries[key.domain, previous_queue].pop(key.subject, None)
             if not is_active:

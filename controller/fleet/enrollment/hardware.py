@@ -15,30 +15,15 @@ from typing import Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
 from controller.fleet.domain_rules import find_domain_requiring_hardware_keys, path_to
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    exists,
-    get_authority_table,
-    get_subject_domains,
-)
+from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, get_subject_domains
 from controller.fleet.twin.domain import is_known_domain
-from federation.events.aspects import (
-    DOMAIN_SPEC,
-    ENDORSEMENT_KEY,
-    EXISTENCE,
-    TPM_BINDING,
-    TPM_MANUFACTURER,
-)
+from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_BINDING, TPM_MANUFACTURER
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
 from souverix.pkix.certificates import CertificateError, Problem
 from souverix.tpm.certificates import TpmCertificate
-from souverix.tpm.endorsement import (
-    ManufacturerCas,
-    parse_endorsement_certificate,
-)
+from souverix.tpm.endorsement import ManufacturerCas, parse_endorsement_certificate
 from souverix.v1 import tpm_pb2
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 from souverix.v1.node_pb2 import NodeSpec
@@ -80,11 +65,7 @@ def get_entry_subject(fingerprint: str) -> str:
 
 def read_key_entry(state_view: StateView, domain: str, subject: str) -> EndorsementKeySpec | None:
     """Returns an entry from a domain's endorsement key allowlist, or None if the entry does not exist."""
-    return (
-        ENDORSEMENT_KEY.read(state_view, domain, subject)
-        if exists(state_view, domain, subject)
-        else None
-    )
+    return ENDORSEMENT_KEY.read(state_view, domain, subject) if exists(state_view, domain, subject) else None
 
 
 def build_entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
@@ -97,11 +78,7 @@ def iter_listings(state_view: StateView, fingerprint: str) -> Iterator[TpmListin
     subject = get_entry_subject(fingerprint)
     for domain in get_subject_domains(state_view, subject):
         entry = read_key_entry(state_view, domain, subject)
-        if (
-            entry is not None
-            and entry.fingerprint == fingerprint
-            and is_known_domain(state_view, domain)
-        ):
+        if entry is not None and entry.fingerprint == fingerprint and is_known_domain(state_view, domain):
             yield TpmListing(domain, entry.node, build_entry_node_spec(entry))
 
 
@@ -111,9 +88,7 @@ def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> Tp
     Returns None unless exactly one entry matches. Controllers can create duplicate entries during a partition.
     """
     entries = iter_listings(state_view, fingerprint)
-    matches = [
-        entry for entry in entries if enrolling_domain(state_view, entry.domain) == own_domain
-    ]
+    matches = [entry for entry in entries if enrolling_domain(state_view, entry.domain) == own_domain]
     return matches[0] if len(matches) == 1 else None
 
 
@@ -155,9 +130,7 @@ def verify_manufacturer(
 
 def trusts_root(state_view: StateView, domain: str, root: str) -> bool:
     """Returns whether a domain trusts the manufacturer root certificate whose hex SHA-256 is `root`."""
-    return bool(root) and any(
-        root in cas.roots for _, cas in _iter_trusted_manufacturers(state_view, domain)
-    )
+    return bool(root) and any(root in cas.roots for _, cas in _iter_trusted_manufacturers(state_view, domain))
 
 
 def admits_tpms(state_view: StateView, own_domain: str) -> bool:
@@ -168,8 +141,7 @@ def admits_tpms(state_view: StateView, own_domain: str) -> bool:
     return any(_iter_trusted_manufacturers(state_view, own_domain)) or any(
         exists(state_view, domain, subject)
         for domain in get_authority_table(state_view).list_subtree(own_domain)
-        if enrolling_domain(state_view, domain) == own_domain
-        and is_known_domain(state_view, domain)
+        if enrolling_domain(state_view, domain) == own_domain and is_known_domain(state_view, domain)
         for subject in committed_state(state_view).iter_subjects(domain, ENTRIES)
     )
 
@@ -198,14 +170,9 @@ def iter_entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
     """Yields the state keys of the allowlist entries for a node's current and former TPMs."""
     for node_domain in get_subject_domains(state, node_subject):
         if binding := TPM_BINDING.read(state, node_domain, node_subject):
-            for subject in map(
-                get_entry_subject, (binding.endorsement_key, *binding.former_endorsement_keys)
-            ):
+            for subject in map(get_entry_subject, (binding.endorsement_key, *binding.former_endorsement_keys)):
                 for domain in get_subject_domains(state, subject):
-                    yield from (
-                        Key(domain, subject, EXISTENCE),
-                        Key(domain, subject, ENDORSEMENT_KEY),
-                    )
+                    yield from (Key(domain, subject, EXISTENCE), Key(domain, subject, ENDORSEMENT_KEY))
 
 
 def listing_domain(state_view: StateView, domain: str, node: str, fingerprint: str) -> str:
@@ -219,8 +186,7 @@ def listing_domain(state_view: StateView, domain: str, node: str, fingerprint: s
             listing.domain in path_to(state_view, domain)
             or (
                 listing.domain in get_subject_domains(state_view, f"nodes/{node}")
-                and enrolling_domain(state_view, listing.domain)
-                == enrolling_domain(state_view, domain)
+                and enrolling_domain(state_view, listing.domain) == enrolling_domain(state_view, domain)
             )
         ):
             return listing.domain
@@ -247,18 +213,12 @@ def get_current_tpm_evidence(
     return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
 
-def read_manufacturer_cas(
-    state_view: StateView, domain: str, subject: str
-) -> ManufacturerCas | None:
+def read_manufacturer_cas(state_view: StateView, domain: str, subject: str) -> ManufacturerCas | None:
     """Returns a manufacturer's CA certificates, or None if the manufacturer is missing or its certificates are
     invalid.
     """
     write = state_view.winner(Key(domain, subject, TPM_MANUFACTURER))
-    return (
-        _parse_manufacturer_cas(write.raw)
-        if write and exists(state_view, domain, subject)
-        else None
-    )
+    return _parse_manufacturer_cas(write.raw) if write and exists(state_view, domain, subject) else None
 
 
 @functools.lru_cache(maxsize=MANUFACTURER_CACHE_SIZE)
@@ -274,15 +234,10 @@ def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
 
     One entry is enough to tell that the domain has an allowlist.
     """
-    return [
-        *state.iter_subjects(domain, MANUFACTURERS),
-        *islice(state.iter_subjects(domain, ENTRIES), 1),
-    ]
+    return [*state.iter_subjects(domain, MANUFACTURERS), *islice(state.iter_subjects(domain, ENTRIES), 1)]
 
 
-def _iter_trusted_manufacturers(
-    state_view: StateView, domain: str
-) -> Iterator[tuple[str, ManufacturerCas]]:
+def _iter_trusted_manufacturers(state_view: StateView, domain: str) -> Iterator[tuple[str, ManufacturerCas]]:
     for ancestor in path_to(state_view, domain):
         for subject in sorted(committed_state(state_view).iter_subjects(ancestor, MANUFACTURERS)):
             if cas := read_manufacturer_cas(state_view, ancestor, subject):
@@ -293,6 +248,4 @@ def enrolling_domain(state_view: StateView, domain: str) -> str:
     """Returns `domain` if it has a controller, otherwise its nearest ancestor that does."""
     records = get_authority_table(state_view).records
     ancestors = reversed(path_to(state_view, domain))
-    return next(
-        (name for name in ancestors if name in records and records[name].controller), domain
-    )
+    return next((name for name in ancestors if name in records and records[name].controller), domain)

@@ -31,8 +31,7 @@ class EnrollmentStep(enum.Enum):
 
 TRANSITIONS: Final[Transitions[EnrollmentStage, EnrollmentStep]] = {
     (EnrollmentStage.PENDING, EnrollmentStep.APPROVE): Transition(
-        EnrollmentStage.APPROVED,
-        "an operator approves the machine; skipped if no approval is required",
+        EnrollmentStage.APPROVED, "an operator approves the machine; skipped if no approval is required"
     ),
     (EnrollmentStage.PENDING, EnrollmentStep.REJECT): Transition(
         EnrollmentStage.REJECTED, "an operator rejects the machine"
@@ -44,15 +43,13 @@ TRANSITIONS: Final[Transitions[EnrollmentStage, EnrollmentStep]] = {
         EnrollmentStage.ISSUED, "the machine retries with the same key and receives its certificate"
     ),
     (EnrollmentStage.APPROVED, EnrollmentStep.REJECT): Transition(
-        EnrollmentStage.REJECTED,
-        "an operator withdraws the approval before the certificate is issued",
+        EnrollmentStage.REJECTED, "an operator withdraws the approval before the certificate is issued"
     ),
     (EnrollmentStage.APPROVED, EnrollmentStep.TIME_OVER): Transition(
         EnrollmentStage.EXPIRED, "the machine did not fetch its certificate in time"
     ),
     (EnrollmentStage.ISSUED, EnrollmentStep.FETCH): Transition(
-        EnrollmentStage.ISSUED,
-        "the response was lost, so a retry with the same key returns the same certificate",
+        EnrollmentStage.ISSUED, "the response was lost, so a retry with the same key returns the same certificate"
     ),
 }
 

@@ -82,8 +82,7 @@ def parse_token(text: str) -> PresentedToken:
     match = _TOKEN_PATTERN.fullmatch(text)
     if match is None:
         raise EnrollmentRejected(
-            "JOIN_TOKEN_UNKNOWN",
-            "malformed token: expected DOMAIN.ID.SECRET; check that the whole token was copied",
+            "JOIN_TOKEN_UNKNOWN", "malformed token: expected DOMAIN.ID.SECRET; check that the whole token was copied"
         )
     domain, token_id, secret = match.groups()
     return PresentedToken(domain, token_id, hash_secret(bytes.fromhex(secret)))
@@ -134,10 +133,7 @@ def is_revocable(record: Record, now_ms: int) -> bool:
 
 
 def authenticate_token(
-    state_view: StateView,
-    token: PresentedToken,
-    own_domain: str,
-    *kinds: enrollment_pb2.EnrollmentKind,
+    state_view: StateView, token: PresentedToken, own_domain: str, *kinds: enrollment_pb2.EnrollmentKind
 ) -> Record:
     """Authenticates a presented token and returns its record, even if the token has been used.
 
@@ -169,16 +165,13 @@ def authenticate_token(
     if was_compromised_at(state_view, own_domain, record.create_time.ToMilliseconds()):
         raise EnrollmentRejected(
             "JOIN_TOKEN_REVOKED",
-            "the token was created while a CA was compromised; request a new token after the CA "
-            "rotation has finished",
+            "the token was created while a CA was compromised; request a new token after the CA rotation has finished",
             subject=get_resource_name(token.domain, token.subject),
         )
     return record
 
 
-def redeem(
-    record: Record, token: PresentedToken, key_hash: bytes, now_ms: int
-) -> tuple[Record, bool]:
+def redeem(record: Record, token: PresentedToken, key_hash: bytes, now_ms: int) -> tuple[Record, bool]:
     """Consumes a token that was issued to a single named holder.
 
     Args:
@@ -222,9 +215,7 @@ def check_active(record: Record, token: PresentedToken, now_ms: int) -> None:
     match evaluate_state(record, now_ms):
         case enrollment_pb2.JOIN_TOKEN_STATE_REVOKED:
             raise EnrollmentRejected(
-                "JOIN_TOKEN_REVOKED",
-                "the token has been revoked; request a new token",
-                subject=subject,
+                "JOIN_TOKEN_REVOKED", "the token has been revoked; request a new token", subject=subject
             )
         case enrollment_pb2.JOIN_TOKEN_STATE_EXPIRED:
             raise EnrollmentRejected(

@@ -11,11 +11,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from controller.fleet.attestation.bindings import (
-    binding_if_active,
-    former_keys,
-    read_binding_record,
-)
+from controller.fleet.attestation.bindings import binding_if_active, former_keys, read_binding_record
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment import tokens
@@ -29,12 +25,7 @@ from controller.fleet.enrollment.enrollments import (
     tpm_enrollment_subject,
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.enrollment.hardware import (
-    ManufacturerVerdict,
-    admits_tpms,
-    find_listing,
-    trusts_root,
-)
+from controller.fleet.enrollment.hardware import ManufacturerVerdict, admits_tpms, find_listing, trusts_root
 from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
 from controller.fleet.enrollment.trust_chain import get_latest_bound_quote
 from controller.fleet.revocation.entries import Revocations
@@ -58,10 +49,7 @@ from federation.events.aspects import (
 )
 from souverix.v1 import enrollment_pb2, lifecycle_pb2, node_pb2, tpm_pb2
 
-_OUT_OF_SERVICE_PHASES = (
-    lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING,
-    lifecycle_pb2.LIFECYCLE_PHASE_RETIRED,
-)
+_OUT_OF_SERVICE_PHASES = (lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING, lifecycle_pb2.LIFECYCLE_PHASE_RETIRED)
 
 #: The cases in which a node re-enrolls with the TPM that it is already bound to.
 SAME_TPM = (tpm_pb2.TPM_CASE_CLEARED, tpm_pb2.TPM_CASE_REINSTALLED, tpm_pb2.TPM_CASE_SAME)
@@ -134,28 +122,16 @@ class TpmAdmission:
     """Evaluates one TPM enrollment request. Both construction and evaluation can raise `EnrollmentRejected`."""
 
     def __init__(
-        self,
-        state_view: StateView,
-        context: TpmAdmissionContext,
-        applicant: TpmApplicant,
-        now_ms: int,
+        self, state_view: StateView, context: TpmAdmissionContext, applicant: TpmApplicant, now_ms: int
     ) -> None:
-        self._state_view, self._context, self._applicant, self._now_ms = (
-            state_view,
-            context,
-            applicant,
-            now_ms,
-        )
+        self._state_view, self._context, self._applicant, self._now_ms = (state_view, context, applicant, now_ms)
         self._allowlist_entries = {
-            key: entry
-            for key in applicant.manufacturers
-            if (entry := find_listing(state_view, context.domain, key))
+            key: entry for key in applicant.manufacturers if (entry := find_listing(state_view, context.domain, key))
         }
         self._records = {
             key: record
             for key in applicant.manufacturers
-            if (record := ENROLLMENT.read(state_view, context.domain, tpm_enrollment_subject(key)))
-            is not None
+            if (record := ENROLLMENT.read(state_view, context.domain, tpm_enrollment_subject(key))) is not None
             and record.tpm.endorsement_key == key
         }
         self._token = self._validate_token()
@@ -172,18 +148,14 @@ class TpmAdmission:
                 if get_authority_table(state_view).is_within(self._domain, listing.domain)
             }
         else:
-            self._domain = next(
-                (listing.domain for listing in self._allowlist_entries.values()), context.domain
-            )
+            self._domain = next((listing.domain for listing in self._allowlist_entries.values()), context.domain)
         self._binding_record = TPM_BINDING.read(state_view, self._domain, self._subject)
         self._active_binding = binding_if_active(self._binding_record)
         self._endorsement_key = max(applicant.manufacturers, key=self._rank_key)
         manufacturer = applicant.manufacturers[self._endorsement_key]
         # The manufacturer was looked up in the allowlist entry's domain, which can differ from the node's domain.
         if manufacturer.id and not trusts_root(state_view, self._domain, manufacturer.root):
-            manufacturer = ManufacturerVerdict(
-                error=f"the certificate's root CA is not trusted in {self._domain}"
-            )
+            manufacturer = ManufacturerVerdict(error=f"the certificate's root CA is not trusted in {self._domain}")
         self._manufacturer = manufacturer
         self._existing_record = self._records.get(self._endorsement_key)
         self._case = self._find_case()
@@ -202,18 +174,14 @@ class TpmAdmission:
         elif self._is_approved_clone():
             record = self._build_record(_CLONE_REASON)
             record.tpm.case = tpm_pb2.TPM_CASE_CLONE
-        elif self._unfinished_request is not None and self._unfinished_request.stage == int(
-            EnrollmentStage.APPROVED
-        ):
+        elif self._unfinished_request is not None and self._unfinished_request.stage == int(EnrollmentStage.APPROVED):
             record = deepcopy(self._unfinished_request)
             record.stage = enrollment_pb2.ENROLLMENT_STAGE_ISSUED
             binding = self._build_binding(record.decide_principal)
         else:
             self._check_not_rejected()
             wait_reason = self._wait_reason()
-            record = (
-                self._build_pending_record(wait_reason) if wait_reason else self._build_record("")
-            )
+            record = self._build_pending_record(wait_reason) if wait_reason else self._build_record("")
             binding = None if wait_reason else self._build_binding("")
         # Do not merge the node specs from the allowlist and the token: their combined tags could select a policy that
         # neither author may read.
@@ -223,14 +191,10 @@ class TpmAdmission:
     def _validate_token(self) -> tokens.Record | None:
         """Returns the presented token's record, or None if there is no token or this TPM has already used it."""
         presented_token = self._applicant.token
-        if presented_token is None or any(
-            record.token == presented_token.id for record in self._records.values()
-        ):
+        if presented_token is None or any(record.token == presented_token.id for record in self._records.values()):
             return None
         kind = enrollment_pb2.ENROLLMENT_KIND_NODE
-        token = tokens.authenticate_token(
-            self._state_view, presented_token, self._context.domain, kind
-        )
+        token = tokens.authenticate_token(self._state_view, presented_token, self._context.domain, kind)
         if tokens.is_used_up(token):
             raise tokens.used_up_error(token, presented_token)
         tokens.check_active(token, presented_token, self._now_ms)
@@ -255,13 +219,8 @@ class TpmAdmission:
                 "endorsement key list, or release the TPM with replace-hardware or by retiring its "
                 "node",
             )
-        pending_names = [
-            record.tpm.node for record in records if self._is_unfinished(record) and not self._token
-        ]
-        node = next(
-            iter((*claims, *pending_names)),
-            applicant.node or f"node-{min(applicant.manufacturers)[:12]}",
-        )
+        pending_names = [record.tpm.node for record in records if self._is_unfinished(record) and not self._token]
+        node = next(iter((*claims, *pending_names)), applicant.node or f"node-{min(applicant.manufacturers)[:12]}")
         check_not_reserved(node)
         return node
 
@@ -270,11 +229,7 @@ class TpmAdmission:
         state_view, subject = self._state_view, f"nodes/{node}"
         placement = find_node_placement(state_view, subject, self._context.domain)
         binding = read_binding_record(state_view, node, self._context.domain)
-        if (
-            placement is None
-            or binding is None
-            or not exists(state_view, placement.domain, subject)
-        ):
+        if placement is None or binding is None or not exists(state_view, placement.domain, subject):
             return False
         lifecycle = LIFECYCLE.read(state_view, placement.domain, subject)
         return binding.endorsement_key in self._applicant.manufacturers and not (
@@ -294,24 +249,15 @@ class TpmAdmission:
         """Classifies the enrollment scenario, such as a new machine, a reinstall or a replaced TPM."""
         state_view, has_disk_key = self._state_view, self._applicant.has_disk_key
         pinned_key = AGENT_KEY.read(state_view, self._domain, self._subject)
-        if (
-            self._active_binding is not None
-            and self._active_binding.endorsement_key in self._applicant.manufacturers
-        ):
+        if self._active_binding is not None and self._active_binding.endorsement_key in self._applicant.manufacturers:
             if self._has_bound_keys():
                 return tpm_pb2.TPM_CASE_SAME
             if pinned_key is None or not pinned_key.public_key:
                 # Enrolling twice in a row must not clear the attention item raised by the first enrollment.
-                return (
-                    self._active_binding.case
-                    if self._active_binding.case in SAME_TPM
-                    else tpm_pb2.TPM_CASE_SAME
-                )
+                return self._active_binding.case if self._active_binding.case in SAME_TPM else tpm_pb2.TPM_CASE_SAME
             return tpm_pb2.TPM_CASE_CLEARED if has_disk_key else tpm_pb2.TPM_CASE_REINSTALLED
         if has_disk_key:
-            return (
-                tpm_pb2.TPM_CASE_MOVE if self._active_binding is None else tpm_pb2.TPM_CASE_REPLACED
-            )
+            return tpm_pb2.TPM_CASE_MOVE if self._active_binding is None else tpm_pb2.TPM_CASE_REPLACED
         had_keys = (
             self._binding_record is not None
             or pinned_key is not None
@@ -320,10 +266,7 @@ class TpmAdmission:
         return tpm_pb2.TPM_CASE_OTHER_MACHINE if had_keys else tpm_pb2.TPM_CASE_NEW
 
     def _is_unfinished(self, record: Record) -> bool:
-        return evaluate_stage(record, self._now_ms) in (
-            EnrollmentStage.PENDING,
-            EnrollmentStage.APPROVED,
-        )
+        return evaluate_stage(record, self._now_ms) in (EnrollmentStage.PENDING, EnrollmentStage.APPROVED)
 
     def _find_unfinished_request(self) -> Record | None:
         """Returns this TPM's unfinished enrollment request, or None if there is none.
@@ -332,30 +275,16 @@ class TpmAdmission:
         scenario is ignored.
         """
         existing_record = self._existing_record
-        if (
-            existing_record is None
-            or self._token is not None
-            or not self._is_unfinished(existing_record)
-        ):
+        if existing_record is None or self._token is not None or not self._is_unfinished(existing_record):
             return None
-        equivalent_cases = (
-            SAME_TPM,
-            (tpm_pb2.TPM_CASE_REPLACED, tpm_pb2.TPM_CASE_CLONE),
-            (self._case,),
-        )
-        is_equivalent = any(
-            self._case in cases and existing_record.tpm.case in cases for cases in equivalent_cases
-        )
+        equivalent_cases = (SAME_TPM, (tpm_pb2.TPM_CASE_REPLACED, tpm_pb2.TPM_CASE_CLONE), (self._case,))
+        is_equivalent = any(self._case in cases and existing_record.tpm.case in cases for cases in equivalent_cases)
         return existing_record if is_equivalent and existing_record.tpm.node == self._node else None
 
     def _has_bound_keys(self) -> bool:
         binding, applicant = self._active_binding, self._applicant
         keys = (applicant.attestation_key, applicant.tls_key, applicant.secrets_key)
-        return binding is not None and keys == (
-            binding.attestation_key,
-            binding.tls_key,
-            binding.secrets_key,
-        )
+        return binding is not None and keys == (binding.attestation_key, binding.tls_key, binding.secrets_key)
 
     def _is_repeated(self, existing_record: Record) -> bool:
         """Returns whether these keys are already bound and the request adds no new evidence."""
@@ -378,22 +307,14 @@ class TpmAdmission:
             get_authority_table(self._state_view),
         )
         lifecycle = LIFECYCLE.read(state_view, domain, self._subject)
-        if delivering_controller(table, domain) != delivering_controller(
-            table, self._context.domain
-        ):
+        if delivering_controller(table, domain) != delivering_controller(table, self._context.domain):
             problem = f"belongs to domain {domain}; point the machine at that domain's controller"
-        elif get_subject_domains(state_view, self._subject) and not exists(
-            state_view, domain, self._subject
-        ):
-            problem = (
-                "was deleted, and node IDs cannot be reused; register the TPM under a new name"
-            )
+        elif get_subject_domains(state_view, self._subject) and not exists(state_view, domain, self._subject):
+            problem = "was deleted, and node IDs cannot be reused; register the TPM under a new name"
         elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:
             problem = "is decommissioning or retired; once it is retired, register the TPM under a new name"
         elif certificate_owner(state_view, domain, self._subject)[0] != f"node:{node}":
-            problem = (
-                "is a relay, and relays must store their TLS key in a file; enroll it with a token"
-            )
+            problem = "is a relay, and relays must store their TLS key in a file; enroll it with a token"
         else:
             return
         raise EnrollmentRejected("TPM_NODE_UNAVAILABLE", f"{node} {problem}", subject=self._subject)
@@ -403,26 +324,20 @@ class TpmAdmission:
         state_view, context, node = self._state_view, self._context, self._node
         chain = TRUST_CHAIN.read(state_view, self._domain, self._subject)
         token_enrollment = ENROLLMENT.read(state_view, context.domain, f"{COLLECTION}/{node}")
-        authorization_times = (
-            [self._unfinished_request.request_time] if self._unfinished_request else []
-        )
+        authorization_times = [self._unfinished_request.request_time] if self._unfinished_request else []
         if self._active_binding is not None:
             authorization_times.append(self._active_binding.admit_time)
         else:
             authorization_times += [self._binding_record.time] if self._binding_record else []
             authorization_times += [chain.lineage_start_time] if chain else []
             authorization_times += (
-                [token_enrollment.request_time]
-                if token_enrollment and token_enrollment.certificate
-                else []
+                [token_enrollment.request_time] if token_enrollment and token_enrollment.certificate else []
             )
         authorized_ms = max((time.ToMilliseconds() for time in authorization_times), default=0)
         authorized_ms = self._now_ms if self._has_node_token else authorized_ms
         # A node that moved to this domain may have certificates issued by its previous domain.
         issuers = {context.domain, (chain.issuer_domain if chain else "") or context.domain}
-        is_chain_current = (
-            chain is not None and chain.validate_time.ToMilliseconds() >= authorized_ms
-        )
+        is_chain_current = chain is not None and chain.validate_time.ToMilliseconds() >= authorized_ms
         if any(
             context.revocations.has_revoked_since(issuer, f"node:{node}", authorized_ms)
             or (is_chain_current and is_node_revoked(state_view, issuer, self._subject, chain))
@@ -445,9 +360,7 @@ class TpmAdmission:
             or self._endorsement_key in self._allowlist_entries
         ):
             return
-        token = JOIN_TOKEN.read(
-            state_view, context.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
-        )
+        token = JOIN_TOKEN.read(state_view, context.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}")
         has_node_token = token is not None and token.spec.node == node
         if not has_node_token and (self._placement is not None or context.lists_node(node)):
             raise name_taken_error(node)
@@ -478,21 +391,15 @@ class TpmAdmission:
             self._check_request_allowed()
         if self._token is not None and self._token.spec.needs_approval:
             return "the token requires approval"
-        is_open_enrollment = (
-            self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._context.is_open
-        )
+        is_open_enrollment = self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._context.is_open
         if self._has_node_token or is_open_enrollment:
             return self._hardware_key_wait_reason()
         if binding is not None and case in SAME_TPM:
             # New keys reset counter tracking, so a clone could re-enroll to hide the regression and lock out the real
             # node.
-            quote = get_latest_bound_quote(
-                binding, ATTESTATION.read(self._state_view, self._domain, self._subject)
-            )
+            quote = get_latest_bound_quote(binding, ATTESTATION.read(self._state_view, self._domain, self._subject))
             if quote is not None and quote.HasField("counter_regression"):
-                return (
-                    "the TPM's counters went backwards, so the request could come from a cloned TPM"
-                )
+                return "the TPM's counters went backwards, so the request could come from a cloned TPM"
             was_allowlisted = binding.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
             return (
                 "the endorsement key is no longer registered"
@@ -524,18 +431,14 @@ class TpmAdmission:
     def _awaits_hardware(self) -> bool:
         """Returns whether an operator has released the node's keys and no replacement machine has enrolled yet."""
         pinned_key = AGENT_KEY.read(self._state_view, self._domain, self._subject)
-        is_released = (
-            self._binding_record is not None if pinned_key is None else not pinned_key.public_key
-        )
+        is_released = self._binding_record is not None if pinned_key is None else not pinned_key.public_key
         return self._active_binding is None and is_released
 
     def _hardware_key_wait_reason(self) -> str:
         """Returns why approval is needed if the domain requires hardware keys and the TPM is unverified, or an
         empty string.
         """
-        if self._evidence("") or not find_domain_requiring_hardware_keys(
-            self._state_view, self._domain
-        ):
+        if self._evidence("") or not find_domain_requiring_hardware_keys(self._state_view, self._domain):
             return ""
         return (
             f"{self._domain} requires hardware keys, but this TPM is neither registered nor certified "
@@ -544,15 +447,11 @@ class TpmAdmission:
 
     def _listed_key_wait_reason(self) -> str:
         """Returns why an allowlisted TPM still needs approval, or an empty string if it does not."""
-        released_keys = (
-            self._binding_record.former_endorsement_keys if self._binding_record is not None else ()
-        )
+        released_keys = self._binding_record.former_endorsement_keys if self._binding_record is not None else ()
         if any(key in released_keys for key in self._applicant.manufacturers):
             return "the endorsement key is registered, but this TPM was previously released from the node"
         if self._active_binding is not None:
-            current_listing = find_listing(
-                self._state_view, self._context.domain, self._active_binding.endorsement_key
-            )
+            current_listing = find_listing(self._state_view, self._context.domain, self._active_binding.endorsement_key)
             if current_listing is not None and current_listing.node == self._node:
                 return "the endorsement key is registered, but the node's current TPM is also still registered"
         elif self._case == tpm_pb2.TPM_CASE_OTHER_MACHINE and not self._awaits_hardware():
@@ -642,14 +541,10 @@ class TpmAdmission:
 
     def _build_binding(self, approver: str) -> tpm_pb2.TpmBinding:
         applicant, now = self._applicant, timestamp(self._now_ms)
-        keeps_admit_time = self._case in SAME_TPM and not (
-            self._has_node_token or self._unfinished_request
-        )
+        keeps_admit_time = self._case in SAME_TPM and not (self._has_node_token or self._unfinished_request)
         return tpm_pb2.TpmBinding(
             endorsement_key=self._endorsement_key,
-            other_endorsement_keys=[
-                key for key in applicant.manufacturers if key != self._endorsement_key
-            ],
+            other_endorsement_keys=[key for key in applicant.manufacturers if key != self._endorsement_key],
             evidence=self._evidence(approver),
             manufacturer=self._manufacturer.id,
             manufacturer_root=self._manufacturer.root,
@@ -659,13 +554,9 @@ class TpmAdmission:
             tls_key=applicant.tls_key,
             secrets_key=applicant.secrets_key,
             time=now,
-            admit_time=self._active_binding.admit_time
-            if self._active_binding and keeps_admit_time
-            else now,
+            admit_time=self._active_binding.admit_time if self._active_binding and keeps_admit_time else now,
             former_endorsement_keys=[
-                key
-                for key in former_keys(self._binding_record)
-                if key not in applicant.manufacturers
+                key for key in former_keys(self._binding_record) if key not in applicant.manufacturers
             ],
             case=self._case,
         )

@@ -29,15 +29,9 @@ from souverix.v1.tpm_pb2 import TpmBinding
 #: The fields of a `TrustStep`.
 _TrustStepFields = tuple[str, TrustBasis, str]
 
-_USABLE_LOG_STATES = (
-    attestation_pb2.BOOT_LOG_STATE_MATCHES,
-    attestation_pb2.BOOT_LOG_STATE_PARTIAL,
-)
+_USABLE_LOG_STATES = (attestation_pb2.BOOT_LOG_STATE_MATCHES, attestation_pb2.BOOT_LOG_STATE_PARTIAL)
 
-_SECURE_BOOT = {
-    attestation_pb2.SECURE_BOOT_STATE_ON: "on",
-    attestation_pb2.SECURE_BOOT_STATE_OFF: "off",
-}
+_SECURE_BOOT = {attestation_pb2.SECURE_BOOT_STATE_ON: "on", attestation_pb2.SECURE_BOOT_STATE_OFF: "off"}
 
 
 def get_latest_bound_quote(
@@ -45,11 +39,7 @@ def get_latest_bound_quote(
 ) -> attestation_pb2.TpmAttestation | None:
     """Returns the TPM data from the last attestation, if that was a quote signed by the currently bound key."""
     key = hashlib.sha256(binding.attestation_key).digest()
-    return (
-        attestation.tpm
-        if attestation and attestation.HasField("tpm") and attestation.public_key == key
-        else None
-    )
+    return attestation.tpm if attestation and attestation.HasField("tpm") and attestation.public_key == key else None
 
 
 def fill_trust_chain(node: node_pb2.Node, state_view: StateView, now_ms: int) -> None:
@@ -72,16 +62,12 @@ def fill_trust_chain(node: node_pb2.Node, state_view: StateView, now_ms: int) ->
         ]
     else:
         return
-    software_message = (
-        "versions, file measurements and serial numbers are self-reported by the agent"
-    )
+    software_message = "versions, file measurements and serial numbers are self-reported by the agent"
     for name, basis, message in (*steps, ("software", TRUST_BASIS_SOFTWARE, software_message)):
         trust.steps.add(name=name, basis=basis, message=message)
 
 
-def _steps_with_tpm(
-    node: node_pb2.Node, state_view: StateView, now_ms: int
-) -> Iterator[_TrustStepFields]:
+def _steps_with_tpm(node: node_pb2.Node, state_view: StateView, now_ms: int) -> Iterator[_TrustStepFields]:
     """Yields the chain-of-trust steps for a node that is bound to a TPM."""
     binding = node.trust.tpm
     attestation = ATTESTATION.read(state_view, node.domain, node.name)
@@ -104,17 +90,13 @@ def _steps_with_tpm(
     if quote is None or attestation is None:
         yield "boot", TRUST_BASIS_NONE, "no quote has been recorded for this attestation key"
     elif problems := [
-        finding.message
-        for finding in attestation.findings
-        if finding.register in (BOOT_LOG, *BOOT_RULES)
+        finding.message for finding in attestation.findings if finding.register in (BOOT_LOG, *BOOT_RULES)
     ]:
         yield "boot", TRUST_BASIS_FAILED, "; ".join(problems)
     elif quote.boot.log_state not in _USABLE_LOG_STATES:
         state = enum_field_name(quote.boot, "log_state")
         # A mismatch that was accepted, or that no rule depends on, has no finding but still contradicts the TPM.
-        is_changed = any(
-            trust_reason.reason == "BOOT_LOG_CHANGED" for trust_reason in node.trust.reasons
-        )
+        is_changed = any(trust_reason.reason == "BOOT_LOG_CHANGED" for trust_reason in node.trust.reasons)
         message = f"the boot log is {state}: {quote.boot.message}"
         yield "boot", TRUST_BASIS_FAILED if is_changed else TRUST_BASIS_NONE, message
     else:

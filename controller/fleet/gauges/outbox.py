@@ -66,10 +66,7 @@ class GaugeOutbox:
     """
 
     def __init__(
-        self,
-        state: FederationState,
-        interval_s: float,
-        attention_limits: AttentionLimits | None = None,
+        self, state: FederationState, interval_s: float, attention_limits: AttentionLimits | None = None
     ) -> None:
         self._state = state
         self._attention_limits = attention_limits or AttentionLimits()
@@ -113,12 +110,7 @@ class GaugeOutbox:
         return ACTUAL_STATE if is_repetition(previous, report) else LOCAL_REPORT
 
     def _is_urgent(
-        self,
-        state_view: StateView,
-        node: NodeRef,
-        published: ActualState,
-        report: ActualState,
-        now_ms: int,
+        self, state_view: StateView, node: NodeRef, published: ActualState, report: ActualState, now_ms: int
     ) -> bool:
         """Returns whether upstream controllers would draw other conclusions from `report` than from `published`."""
         if not has_same_state(published, report):
@@ -157,9 +149,7 @@ class GaugeOutbox:
         if may_change_limits(applied):
             self._limit_acks.invalidate()
         if self._due_ms:
-            for domain, subject, aspect in applied.select_keys(
-                ACTUAL_STATE, *NODE_THRESHOLD_ASPECTS
-            ):
+            for domain, subject, aspect in applied.select_keys(ACTUAL_STATE, *NODE_THRESHOLD_ASPECTS):
                 if (node := (domain, subject)) in self._due_ms:
                     if aspect == ACTUAL_STATE:
                         self._unschedule(node)
@@ -168,19 +158,13 @@ class GaugeOutbox:
         for domain, subject, _ in applied.select_keys(LOCAL_REPORT, PLACEMENT):
             if (domain, subject) not in self._due_ms and may_hold_reports(self._state, domain):
                 self.track((domain, subject), now_ms)
-        if applied.authority_changed or any(
-            key.aspect in DOMAIN_THRESHOLD_ASPECTS for key in applied.non_node_keys()
-        ):
+        if applied.authority_changed or any(key.aspect in DOMAIN_THRESHOLD_ASPECTS for key in applied.non_node_keys()):
             self._flush_changed_domains()
 
     def _flush_changed_domains(self) -> None:
         previous = self._thresholds
-        self._thresholds = {
-            domain: read_domain_thresholds(self._state, domain) for domain in previous
-        }
-        if changed := {
-            domain for domain in previous if previous[domain] != self._thresholds[domain]
-        }:
+        self._thresholds = {domain: read_domain_thresholds(self._state, domain) for domain in previous}
+        if changed := {domain for domain in previous if previous[domain] != self._thresholds[domain]}:
             for node in [node for node in self._due_ms if node[0] in changed]:
                 self._schedule(node, _AT_ONCE_MS)
 
@@ -226,9 +210,7 @@ class GaugeOutbox:
         Errors from `Proposal.write` are propagated.
         """
         due_nodes = chain.from_iterable(
-            self._batches[due_ms]
-            for due_ms in sorted(self._batches)
-            if self._is_due(due_ms, proposal.wall_ms)
+            self._batches[due_ms] for due_ms in sorted(self._batches) if self._is_due(due_ms, proposal.wall_ms)
         )
         batch = list(islice(due_nodes, MAX_BATCH_SIZE))
         publish_reports(proposal, batch)

@@ -53,9 +53,7 @@ def read_domain_thresholds(state: FederationState, domain: str) -> DomainThresho
     return DomainThresholds(DomainLimits(histories), frozenset({LOW_BATTERY_PCT, *batteries_pct}))
 
 
-def _iter_rollout_filters(
-    state: FederationState, domain: str, policies: Sequence[PolicySpec]
-) -> Iterator[str]:
+def _iter_rollout_filters(state: FederationState, domain: str, policies: Sequence[PolicySpec]) -> Iterator[str]:
     strategies = [policy.strategy for policy in policies]
     for ancestor in state.authority.get_path(domain) or (domain,):
         for subject in state.iter_subjects(ancestor, "jobs"):
@@ -71,12 +69,7 @@ class NodeThresholds:
     """The thresholds of one node ("nodes/{id}") at `now_ms`: those of its domain, its override and its waivers."""
 
     def __init__(
-        self,
-        state_view: StateView,
-        domain: str,
-        subject: str,
-        inherited: DomainThresholds,
-        now_ms: int,
+        self, state_view: StateView, domain: str, subject: str, inherited: DomainThresholds, now_ms: int
     ) -> None:
         self._value_limits, self._batteries_pct = inherited
         if (override := DESIRED_STATE.read(state_view, domain, subject)) is not None:
@@ -98,7 +91,5 @@ class NodeThresholds:
 
 def is_clock_skewed(report: ActualState, limits: AttentionLimits) -> bool:
     """Returns whether a stored report's time is too far from the time at which its controller received it."""
-    ahead_ms = (
-        report.report_time.ToMilliseconds() - report.runtime.last_heartbeat_time.ToMilliseconds()
-    )
+    ahead_ms = report.report_time.ToMilliseconds() - report.runtime.last_heartbeat_time.ToMilliseconds()
     return not -limits.node_clock_behind_s <= ahead_ms / 1000 <= limits.node_clock_ahead_s

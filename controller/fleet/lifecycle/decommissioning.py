@@ -16,14 +16,9 @@ _TERMINAL_STAGES: Final = frozenset({
 })  # fmt: skip
 
 
-def next_step(
-    lifecycle: lifecycle_pb2.LifecycleState | None,
-) -> lifecycle_pb2.DecommissionStep | None:
+def next_step(lifecycle: lifecycle_pb2.LifecycleState | None) -> lifecycle_pb2.DecommissionStep | None:
     """Returns the first incomplete step of a node's checklist, or None if there is none."""
-    if (
-        lifecycle is None
-        or get_lifecycle_stage(lifecycle) is not LifecycleStage.DECOMMISSIONING_GRACEFUL
-    ):
+    if lifecycle is None or get_lifecycle_stage(lifecycle) is not LifecycleStage.DECOMMISSIONING_GRACEFUL:
         return None
     return next((step for step in CHECKLIST if step not in lifecycle.completed_steps), None)
 

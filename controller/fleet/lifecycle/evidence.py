@@ -56,22 +56,13 @@ REPORTED_WITHIN_MS: Final = 300_000
 
 #: Stages that a node can leave automatically.
 AUTOMATIC_STAGES: Final = frozenset(
-    {
-        LifecycleStage.PROVISIONING,
-        LifecycleStage.ENROLLED,
-        LifecycleStage.ACTIVE,
-        LifecycleStage.DEGRADED,
-    }
+    {LifecycleStage.PROVISIONING, LifecycleStage.ENROLLED, LifecycleStage.ACTIVE, LifecycleStage.DEGRADED}
 )
 
-_UNHEALTHY_STATES: Final = frozenset(
-    {node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED}
-)
+_UNHEALTHY_STATES: Final = frozenset({node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED})
 
 #: Health values that allow activation. A node is not required to report its health.
-_ACTIVATION_HEALTH: Final = frozenset(
-    {node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED}
-)
+_ACTIVATION_HEALTH: Final = frozenset({node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED})
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,9 +162,7 @@ class PendingTransition(NamedTuple):
     reason: str
 
 
-def immediate_transitions(
-    evidence: LifecycleEvidence, automation: Automation
-) -> list[TransitionRequest]:
+def immediate_transitions(evidence: LifecycleEvidence, automation: Automation) -> list[TransitionRequest]:
     """Returns the enrollment and activation transitions that are due now, in that order."""
     requests: list[TransitionRequest] = []
     stage, link = get_lifecycle_stage(evidence.recorded), evidence.link
@@ -183,9 +172,7 @@ def immediate_transitions(
         is_admitted = evidence.link_stamp > provisioned_timestamp and link.mode in ADMITTED_MODES
         if automation.enrollment != AUTOMATIC or not is_admitted:
             return requests
-        reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
-            :MAX_REASON_CHARS
-        ]
+        reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[:MAX_REASON_CHARS]
         requests.append(TransitionRequest(LifecycleTrigger.ENROLL, f"agent admitted: {reason}"))
         stage = LifecycleStage.ENROLLED
     if (
@@ -195,9 +182,7 @@ def immediate_transitions(
         and evidence.report.runtime.health in _ACTIVATION_HEALTH
     ):
         versions = (
-            f", {component.name} {component.version}"
-            for component in evidence.report.components
-            if component.version
+            f", {component.name} {component.version}" for component in evidence.report.components if component.version
         )
         reason = f"health {_format_health(evidence)}"
         reason += "".join(versions)[:MAX_REASON_CHARS]
@@ -205,9 +190,7 @@ def immediate_transitions(
     return requests
 
 
-def find_pending_transition(
-    evidence: LifecycleEvidence, automation: Automation
-) -> PendingTransition | None:
+def find_pending_transition(evidence: LifecycleEvidence, automation: Automation) -> PendingTransition | None:
     """Returns the lifecycle transition that the node's reported health should trigger, or None.
 
     A node recovers automatically only if it was degraded because of its health, not by a failed update or an operator.
@@ -217,16 +200,11 @@ def find_pending_transition(
     lifecycle, runtime = evidence.recorded, evidence.report.runtime
     stage = get_lifecycle_stage(lifecycle)
     was_degraded_by_health = (
-        lifecycle.decided_by.startswith("controller:")
-        and lifecycle.previous_phase == LifecycleStage.ACTIVE.phase
+        lifecycle.decided_by.startswith("controller:") and lifecycle.previous_phase == LifecycleStage.ACTIVE.phase
     )
     if stage is LifecycleStage.ACTIVE and runtime.health in _UNHEALTHY_STATES:
         transition, after_s = LifecycleTrigger.DEGRADE, automation.degrade_after_s
-    elif (
-        stage is LifecycleStage.DEGRADED
-        and runtime.health == node_pb2.RUNTIME_HEALTH_OK
-        and was_degraded_by_health
-    ):
+    elif stage is LifecycleStage.DEGRADED and runtime.health == node_pb2.RUNTIME_HEALTH_OK and was_degraded_by_health:
         transition, after_s = LifecycleTrigger.RECOVER, automation.recover_after_s
     else:
         return None
@@ -247,11 +225,7 @@ def will_report_become_current(evidence: LifecycleEvidence) -> bool:
     that sends nothing new confirms its last report.
     """
     is_older = 0 < evidence.report_stamp <= evidence.recorded_stamp
-    return (
-        is_older
-        and evidence.link.mode in LINKED_MODES
-        and not is_stable(evidence.recorded, evidence.report)
-    )
+    return is_older and evidence.link.mode in LINKED_MODES and not is_stable(evidence.recorded, evidence.report)
 
 
 def _format_health(evidence: LifecycleEvidence) -> str:

@@ -8,11 +8,7 @@ from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
 
-from controller.fleet.lifecycle.evidence import (
-    MAX_REASON_CHARS,
-    LifecycleEvidence,
-    has_current_report,
-)
+from controller.fleet.lifecycle.evidence import MAX_REASON_CHARS, LifecycleEvidence, has_current_report
 from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
 from souverix.v1 import domain_pb2, node_pb2
@@ -40,10 +36,7 @@ def grace_period_s(rules: domain_pb2.QuarantineRules, breach: Breach) -> float:
 
 
 def quarantine_for_breach(
-    evidence: LifecycleEvidence,
-    rules: domain_pb2.QuarantineRules,
-    breach: Breach,
-    drift_score: float,
+    evidence: LifecycleEvidence, rules: domain_pb2.QuarantineRules, breach: Breach, drift_score: float
 ) -> TransitionRequest | None:
     """Builds the request to quarantine a node whose grace period has passed, or returns None if the breach has ended.
 
@@ -64,9 +57,7 @@ def quarantine_for_breach(
     if breach is Breach.HEALTH_FAILED and runtime.health == node_pb2.RUNTIME_HEALTH_FAILED:
         reason = f"health FAILED {duration_text}"
         reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
-        return TransitionRequest(
-            LifecycleTrigger.QUARANTINE, reason, exit_condition="the node's health is OK"
-        )
+        return TransitionRequest(LifecycleTrigger.QUARANTINE, reason, exit_condition="the node's health is OK")
     if breach is Breach.DRIFT_TOO_HIGH and 0 < rules.drift_score <= drift_score:
         reason = f"drift score {rules.drift_score} or more {duration_text}, now {drift_score:g}"
         exit_condition = f"the node's drift score is below {rules.drift_score}"

@@ -70,21 +70,15 @@ ISOLATED: Final = frozenset(
 )
 
 #: Stages in which a node is changed only by explicit commands, because it is isolated or being worked on.
-COMMAND_ONLY_STAGES: Final = frozenset(
-    {*ISOLATED, *MAINTENANCE, LifecycleStage.DECOMMISSIONING_GRACEFUL}
-)
+COMMAND_ONLY_STAGES: Final = frozenset({*ISOLATED, *MAINTENANCE, LifecycleStage.DECOMMISSIONING_GRACEFUL})
 
 #: The transition table. Unlisted combinations are rejected.
 TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
     (LifecycleStage.PROVISIONING, LifecycleTrigger.ENROLL): Transition(
         LifecycleStage.ENROLLED, "enrollment is complete"
     ),
-    (LifecycleStage.ENROLLED, LifecycleTrigger.ACTIVATE): Transition(
-        LifecycleStage.ACTIVE, "the node enters service"
-    ),
-    (LifecycleStage.ACTIVE, LifecycleTrigger.START_UPDATE): Transition(
-        LifecycleStage.UPDATE, "an update is initiated"
-    ),
+    (LifecycleStage.ENROLLED, LifecycleTrigger.ACTIVATE): Transition(LifecycleStage.ACTIVE, "the node enters service"),
+    (LifecycleStage.ACTIVE, LifecycleTrigger.START_UPDATE): Transition(LifecycleStage.UPDATE, "an update is initiated"),
     (LifecycleStage.UPDATE, LifecycleTrigger.COMPLETE_UPDATE): Transition(
         LifecycleStage.ACTIVE, "the update is complete"
     ),
@@ -94,20 +88,13 @@ TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
     (LifecycleStage.ACTIVE, LifecycleTrigger.DEGRADE): Transition(
         LifecycleStage.DEGRADED, "the node has become unhealthy"
     ),
-    (LifecycleStage.DEGRADED, LifecycleTrigger.RECOVER): Transition(
-        LifecycleStage.ACTIVE, "the node is healthy again"
-    ),
+    (LifecycleStage.DEGRADED, LifecycleTrigger.RECOVER): Transition(LifecycleStage.ACTIVE, "the node is healthy again"),
     **{
-        (stage, transition): Transition(
-            to, "the node is taken out of service for maintenance until a set time"
-        )
+        (stage, transition): Transition(to, "the node is taken out of service for maintenance until a set time")
         for stage in (LifecycleStage.ACTIVE, LifecycleStage.DEGRADED)
         for transition, to in (
             (LifecycleTrigger.ENTER_MAINTENANCE, LifecycleStage.MAINTENANCE_SCHEDULED),
-            (
-                LifecycleTrigger.ENTER_UNSCHEDULED_MAINTENANCE,
-                LifecycleStage.MAINTENANCE_UNSCHEDULED,
-            ),
+            (LifecycleTrigger.ENTER_UNSCHEDULED_MAINTENANCE, LifecycleStage.MAINTENANCE_UNSCHEDULED),
         )
     },
     **{
@@ -147,16 +134,14 @@ TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
     },
     **{
         (stage, LifecycleTrigger.START_EMERGENCY_DECOMMISSION): Transition(
-            LifecycleStage.DECOMMISSIONING_EMERGENCY,
-            "the node is isolated immediately and cleaned up later",
+            LifecycleStage.DECOMMISSIONING_EMERGENCY, "the node is isolated immediately and cleaned up later"
         )
         for stage in LifecycleStage
         if stage not in (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED)
     },
-    (
-        LifecycleStage.DECOMMISSIONING_GRACEFUL,
-        LifecycleTrigger.CONFIRM_DECOMMISSION_STEP,
-    ): Transition(LifecycleStage.DECOMMISSIONING_GRACEFUL, "a checklist step is complete"),
+    (LifecycleStage.DECOMMISSIONING_GRACEFUL, LifecycleTrigger.CONFIRM_DECOMMISSION_STEP): Transition(
+        LifecycleStage.DECOMMISSIONING_GRACEFUL, "a checklist step is complete"
+    ),
     (LifecycleStage.DECOMMISSIONING_GRACEFUL, LifecycleTrigger.RETIRE): Transition(
         LifecycleStage.RETIRED, "all checklist steps are complete"
     ),
@@ -174,20 +159,13 @@ TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
             LifecycleStage.PROVISIONING,
             "the new hardware must be provisioned and enrolled; the digital twin is preserved",
         )
-        for stage in (
-            LifecycleStage.PROVISIONING,
-            LifecycleStage.ENROLLED,
-            LifecycleStage.QUARANTINED,
-            *MAINTENANCE,
-        )
+        for stage in (LifecycleStage.PROVISIONING, LifecycleStage.ENROLLED, LifecycleStage.QUARANTINED, *MAINTENANCE)
     },
 }
 
 
 #: Stages by (phase, substate). An empty substate maps to the phase's first stage.
-_STAGES: Final = {
-    (stage.phase, state): stage for stage in reversed(LifecycleStage) for state in ("", stage.state)
-}
+_STAGES: Final = {(stage.phase, state): stage for stage in reversed(LifecycleStage) for state in ("", stage.state)}
 
 
 def get_lifecycle_stage(lifecycle: lifecycle_pb2.LifecycleState | None) -> LifecycleStage:
@@ -199,9 +177,7 @@ def get_lifecycle_stage(lifecycle: lifecycle_pb2.LifecycleState | None) -> Lifec
     if lifecycle is None or not lifecycle.phase:
         return LifecycleStage.PROVISIONING
     phase = lifecycle.phase
-    return _STAGES.get((phase, lifecycle.state)) or _STAGES.get(
-        (phase, ""), LifecycleStage.QUARANTINED
-    )
+    return _STAGES.get((phase, lifecycle.state)) or _STAGES.get((phase, ""), LifecycleStage.QUARANTINED)
 
 
 def allowed_transitions(stage: LifecycleStage) -> list[LifecycleTrigger]:

@@ -94,26 +94,16 @@ def apply_transition(
     """
     _validate_request(request, now_ms)
     accepted_failures = {} if current_state is None else dict(current_state.accepted_failures)
-    if (
-        request.transition is _Trigger.RECOVER
-        and current_state is not None
-        and request.report is not None
-    ):
-        accepted_failures = {
-            name: update.start_time for name, update in failed_updates(request.report).items()
-        }
+    if request.transition is _Trigger.RECOVER and current_state is not None and request.report is not None:
+        accepted_failures = {name: update.start_time for name, update in failed_updates(request.report).items()}
         displayed_state = display_lifecycle(current_state, request.report)
         current_state = (
-            displayed_state
-            if get_lifecycle_stage(displayed_state) is LifecycleStage.DEGRADED
-            else current_state
+            displayed_state if get_lifecycle_stage(displayed_state) is LifecycleStage.DEGRADED else current_state
         )
     old_stage = get_lifecycle_stage(current_state)
     transition = TRANSITIONS.get((old_stage, request.transition))
     if transition is None:
-        allowed_names = (
-            ", ".join(trigger.name for trigger in allowed_transitions(old_stage)) or "none"
-        )
+        allowed_names = ", ".join(trigger.name for trigger in allowed_transitions(old_stage)) or "none"
         raise WrongState(
             f"{request.transition.name} is not allowed from {old_stage.name}; allowed transitions: {allowed_names}",
             phase=old_stage.value[0],
@@ -141,10 +131,7 @@ def apply_transition(
         new_state.replaced_hardware.CopyFrom(request.old_hardware)
     if current_state is not None and old_stage is LifecycleStage.DECOMMISSIONING_GRACEFUL:
         _advance_checklist(new_state, current_state, request)
-    if current_state is not None and old_stage in (
-        LifecycleStage.DECOMMISSIONING_EMERGENCY,
-        LifecycleStage.RETIRED,
-    ):
+    if current_state is not None and old_stage in (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED):
         _track_wipe(new_state, current_state, request)
     elif transition.to is LifecycleStage.DECOMMISSIONING_EMERGENCY:
         new_state.wipe_not_confirmed = True
@@ -160,9 +147,7 @@ def end_expired_maintenance(
     if not lifecycle.HasField("expire_time") or now_ms < lifecycle.expire_time.ToMilliseconds():
         return None
     reason = "maintenance expired without being completed or extended"
-    return apply_transition(
-        lifecycle, TransitionRequest(_Trigger.LEAVE_MAINTENANCE, reason), now_ms
-    )
+    return apply_transition(lifecycle, TransitionRequest(_Trigger.LEAVE_MAINTENANCE, reason), now_ms)
 
 
 def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
@@ -193,8 +178,7 @@ def _validate_request(request: TransitionRequest, now_ms: int) -> None:
             raise InvalidWrite(f"{request.transition.name} {text}", field=name)
     if request.overrides_attestation and request.transition not in _ENDS_QUARANTINE:
         raise InvalidWrite(
-            f"{request.transition.name} does not accept override_attestation",
-            field="override_attestation",
+            f"{request.transition.name} does not accept override_attestation", field="override_attestation"
         )
     if request.overrides_attestation and not request.reason:
         raise InvalidWrite("override_attestation requires a reason", field="reason")
@@ -204,22 +188,14 @@ def _validate_request(request: TransitionRequest, now_ms: int) -> None:
         return
     if not now_ms < request.expire_ms <= now_ms + MAX_MAINTENANCE_S * 1000:
         max_days = MAX_MAINTENANCE_S // 86_400
-        raise InvalidWrite(
-            f"expire_time must be in the future and within {max_days} days", field="expire_time"
-        )
+        raise InvalidWrite(f"expire_time must be in the future and within {max_days} days", field="expire_time")
 
 
-def _check_attested(
-    current_state: lifecycle_pb2.LifecycleState | None, request: TransitionRequest
-) -> None:
+def _check_attested(current_state: lifecycle_pb2.LifecycleState | None, request: TransitionRequest) -> None:
     """Raises `WrongState` if the node failed attestation and has not passed since, unless the request overrides the
     check.
     """
-    if (
-        current_state is None
-        or not current_state.requires_attestation
-        or request.overrides_attestation
-    ):
+    if current_state is None or not current_state.requires_attestation or request.overrides_attestation:
         return
     quarantined_ms = current_state.last_transition_time.ToMilliseconds()
     if request.verified_ms is None or request.verified_ms <= quarantined_ms:
@@ -234,9 +210,7 @@ def _check_attested(
 
 
 def _advance_checklist(
-    new_state: lifecycle_pb2.LifecycleState,
-    current_state: lifecycle_pb2.LifecycleState,
-    request: TransitionRequest,
+    new_state: lifecycle_pb2.LifecycleState, current_state: lifecycle_pb2.LifecycleState, request: TransitionRequest
 ) -> None:
     """Carries the completed checklist steps over to `new_state` and adds the requested step.
 
@@ -250,10 +224,7 @@ def _advance_checklist(
         if request.step == _WIPED:
             raise WrongState("a wipe can only be confirmed after an emergency decommissioning")
         if request.step in completed_steps:
-            raise WrongState(
-                f"{step_enum.Name(request.step)} is already confirmed",
-                step=step_enum.Name(request.step),
-            )
+            raise WrongState(f"{step_enum.Name(request.step)} is already confirmed", step=step_enum.Name(request.step))
         completed_steps.append(request.step)
     remaining_steps = [step_enum.Name(step) for step in CHECKLIST if step not in completed_steps]
     if request.transition is _Trigger.RETIRE and remaining_steps:
@@ -268,9 +239,7 @@ def _advance_checklist(
 
 
 def _track_wipe(
-    new_state: lifecycle_pb2.LifecycleState,
-    current_state: lifecycle_pb2.LifecycleState,
-    request: TransitionRequest,
+    new_state: lifecycle_pb2.LifecycleState, current_state: lifecycle_pb2.LifecycleState, request: TransitionRequest
 ) -> None:
     """Carries the pending wipe flag over to `new_state`, and clears the flag if the request confirms the wipe.
 

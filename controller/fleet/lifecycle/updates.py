@@ -42,14 +42,8 @@ def format_update(component: str, update: node_pb2.ComponentUpdate) -> str:
     """Describes an update, for example "gateway from 1.0 to 2.0"."""
     old_version, new_version = update.previous_version, update.version
     if new_version in ("", old_version):
-        return f"{component} {new_version}".strip() + (
-            " (configuration)" if update.config_hash else ""
-        )
-    return (
-        f"{component} from {old_version} to {new_version}"
-        if old_version
-        else f"{component} to {new_version}"
-    )
+        return f"{component} {new_version}".strip() + (" (configuration)" if update.config_hash else "")
+    return f"{component} from {old_version} to {new_version}" if old_version else f"{component} to {new_version}"
 
 
 def display_lifecycle(

@@ -39,13 +39,7 @@ _MAX_UINT64: Final = 2**64 - 1
 
 
 def write_policy(
-    proposal: Proposal,
-    owner: str,
-    policy: str,
-    spec: PolicySpec | None,
-    *,
-    principal: str,
-    unconfirmed: bool = False,
+    proposal: Proposal, owner: str, policy: str, spec: PolicySpec | None, *, principal: str, unconfirmed: bool = False
 ) -> str:
     """Creates, replaces or deletes a policy without validation, and returns its latest revision ID.
 
@@ -65,11 +59,7 @@ def write_policy(
 
 
 def draft_spec(
-    state_view: StateView,
-    write: Writer,
-    history: PolicyHistory,
-    spec: PolicySpec | None,
-    now_ms: int,
+    state_view: StateView, write: Writer, history: PolicyHistory, spec: PolicySpec | None, now_ms: int
 ) -> None:
     """Writes the spec of a policy, or deletes the policy if `spec` is None."""
     owner, subject = history.owner, history.subject
@@ -105,9 +95,7 @@ def draft_revision(
     latest, revision_ids = history.latest, _get_retained_ids(history)
     snapshot = _get_revision_content(history, spec)
     is_unchanged = (
-        latest is not None
-        and latest.is_deletion == (spec is None)
-        and is_same_revision(latest.spec, snapshot)
+        latest is not None and latest.is_deletion == (spec is None) and is_same_revision(latest.spec, snapshot)
     )
     if cause or not is_unchanged:
         record = RevisionRecord(
@@ -120,18 +108,13 @@ def draft_revision(
             skip_waves=skip_waves,
             is_retry=is_unchanged,
             is_from_upstream=_is_upstream_of(state_view, history.owner),
-            needs_approval=snapshot.strategy.needs_approval
-            or _inherits_approval_requirement(latest),
+            needs_approval=snapshot.strategy.needs_approval or _inherits_approval_requirement(latest),
             approval_domain=find_approval_domain(state_view, history.owner),
         )
-        rollout = RolloutId(
-            history.owner, history.policy, _generate_revision_id(state_view, history, record)
-        )
+        rollout = RolloutId(history.owner, history.policy, _generate_revision_id(state_view, history, record))
         known_ms = max((each.record.logical_time_ms for each in history.revisions), default=0)
         record.logical_time_ms = min(max(now_ms, known_ms + 1), _MAX_UINT64)
-        record.inherited_revisions.extend(
-            _get_inherited_revisions(state_view, history.owner, snapshot)
-        )
+        record.inherited_revisions.extend(_get_inherited_revisions(state_view, history.owner, snapshot))
         write(history.owner, rollout.subject, POLICY_REVISION, record)
         revision_ids.insert(0, rollout.revision)
     authors = [] if _is_reviewed(history) else list(history.index.authors)
@@ -166,9 +149,7 @@ def find_retained_holds(history: PolicyHistory, spec: PolicySpec) -> list[tuple[
     if history.latest is None or not history.latest.holds:
         return []
     fields = read_fields(extract_snapshot(spec))
-    return [
-        (hold, paths) for hold in history.latest.holds if (paths := hold.retained_fields(fields))
-    ]
+    return [(hold, paths) for hold in history.latest.holds if (paths := hold.retained_fields(fields))]
 
 
 def describe_unstaged_hold(history: PolicyHistory, spec: PolicySpec) -> str:
@@ -194,8 +175,7 @@ def release_digests(state_view: StateView, owner: str, spec: PolicySpec) -> dict
     return {
         name: artifact.claim.digest
         for name, component in spec.components.items()
-        if component.target_version
-        and (artifact := next(index.artifacts(owner, component.target_version, name), None))
+        if component.target_version and (artifact := next(index.artifacts(owner, component.target_version, name), None))
     }
 
 
@@ -238,12 +218,8 @@ def _inherits_approval_requirement(previous_revision: Revision | None) -> bool:
 def _is_upstream_of(state_view: StateView, domain: str) -> bool:
     """Returns whether a domain's nodes are served by a controller other than this one."""
     state = committed_state(state_view)
-    records = (
-        state.authority.records.get(ancestor) for ancestor in reversed(path_to(state_view, domain))
-    )
-    serving_controller = next(
-        (record.controller for record in records if record and record.controller), ""
-    )
+    records = (state.authority.records.get(ancestor) for ancestor in reversed(path_to(state_view, domain)))
+    serving_controller = next((record.controller for record in records if record and record.controller), "")
     return serving_controller != state.controller
 
 
@@ -254,9 +230,7 @@ def _is_reviewed(history: PolicyHistory) -> bool:
     return is_settled and not history.awaits_approval
 
 
-def _generate_revision_id(
-    state_view: StateView, history: PolicyHistory, record: RevisionRecord
-) -> str:
+def _generate_revision_id(state_view: StateView, history: PolicyHistory, record: RevisionRecord) -> str:
     """Generates a revision ID that is unique even among concurrent edits with the same content."""
     state = committed_state(state_view)
     generation = 1 + max(map(parse_generation, history.index.revisions), default=0)
@@ -272,12 +246,8 @@ def _get_retained_ids(history: PolicyHistory) -> list[str]:
     and baseline revisions.
     """
     ids = list(history.index.revisions)
-    recent_count = (
-        ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
-    )
-    in_use = {
-        revision.id for revision in (history.current, history.stable, history.baseline) if revision
-    }
+    recent_count = ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
+    in_use = {revision.id for revision in (history.current, history.stable, history.baseline) if revision}
     in_use.update(hold.revision for hold in (history.latest.holds if history.latest else ()))
     return [
         revision_id

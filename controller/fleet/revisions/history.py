@@ -33,21 +33,8 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
 from controller.fleet.revisions.marks import Marks, RolloutId, read_local_marks, read_marks
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    exists,
-    get_authority_table,
-    get_resource_name,
-)
-from federation.events.aspects import (
-    EXISTENCE,
-    POLICY,
-    POLICY_HISTORY,
-    POLICY_REVISION,
-    ROLLOUT_MARKS,
-    SITE_CLEARANCE,
-)
+from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, get_resource_name
+from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from federation.events.merge import Siblings
@@ -68,14 +55,7 @@ REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
 HISTORY_COLLECTIONS: Final = ("policies", "revisions", "stops")
 
 #: The fields of a policy that are rolled out. All others apply immediately.
-SNAPSHOT_FIELDS: Final = (
-    "components",
-    "configuration_mode",
-    "version",
-    "tags",
-    "priority",
-    "enforced",
-)
+SNAPSHOT_FIELDS: Final = ("components", "configuration_mode", "version", "tags", "priority", "enforced")
 
 
 @dataclass(frozen=True, eq=False)
@@ -161,9 +141,7 @@ class Revision:
     @property
     def is_stopped_midway(self) -> bool:
         """Whether a local stop is active, other than a pause after the subtree had finished with the revision."""
-        return any(
-            stop.abort or self.id not in stop.applied_revisions for stop in self.marks.local_stops
-        )
+        return any(stop.abort or self.id not in stop.applied_revisions for stop in self.marks.local_stops)
 
     @property
     def needs_approval(self) -> bool:
@@ -192,9 +170,7 @@ class Revision:
         The owner's abort of a stable revision only pauses it, and so does a user's local abort of an enforced revision.
         """
         return any(
-            not (self.spec.enforced and is_manual(stop))
-            if stop.is_local
-            else self.stable_ms is None
+            not (self.spec.enforced and is_manual(stop)) if stop.is_local else self.stable_ms is None
             for stop in self.marks.stops
             if stop.abort
         )
@@ -254,9 +230,7 @@ class PolicyHistory:
         A subtree skips the revisions that it has stopped, and a site prefers a revision that it has tested itself.
         """
         candidates = [
-            revision
-            for revision in self._eligible_revisions()
-            if revision.is_stable and not revision.is_stopped_midway
+            revision for revision in self._eligible_revisions() if revision.is_stable and not revision.is_stopped_midway
         ]
         return max(candidates, key=lambda revision: revision.has_passed_waves, default=None)
 
@@ -265,9 +239,7 @@ class PolicyHistory:
         """The newest approved revision that has no rollout strategy. Nodes without a pinned revision run this
         revision.
         """
-        return next(
-            (revision for revision in self._eligible_revisions() if not revision.is_staged), None
-        )
+        return next((revision for revision in self._eligible_revisions() if not revision.is_staged), None)
 
     @cached_property
     def offered(self) -> Revision | None:
@@ -298,10 +270,7 @@ class PolicyHistory:
         """
         if not (self.offered and self.offered.is_aborted):
             return self.offered
-        return next(
-            (revision for revision in self._eligible_revisions() if revision.has_passed_waves),
-            self.stable,
-        )
+        return next((revision for revision in self._eligible_revisions() if revision.has_passed_waves), self.stable)
 
     @cached_property
     def is_staged(self) -> bool:
@@ -320,9 +289,7 @@ class PolicyHistory:
     def awaits_approval(self) -> bool:
         """Whether the latest revision or its strategy is waiting for approval."""
         latest = self.latest
-        return latest is not None and (
-            not latest.is_approved or self.strategy != self.last_spec.strategy
-        )
+        return latest is not None and (not latest.is_approved or self.strategy != self.last_spec.strategy)
 
     @property
     def local_retries(self) -> int:
@@ -377,16 +344,12 @@ class PolicyHistory:
         reached the nodes, and would otherwise be applied to all nodes simultaneously.
         """
         for revision in self.revisions:
-            is_discarded = (
-                revision.is_loser and revision.record.is_from_upstream and not revision.is_staged
-            )
+            is_discarded = revision.is_loser and revision.record.is_from_upstream and not revision.is_staged
             if revision.is_approved and not is_discarded:
                 yield revision
 
 
-def read_policy_history(
-    state_view: StateView, owner: str, policy: str, domain: str = ""
-) -> PolicyHistory:
+def read_policy_history(state_view: StateView, owner: str, policy: str, domain: str = "") -> PolicyHistory:
     """Returns a policy's history as seen from `domain`, which defaults to the policy's own domain, `owner`.
 
     The result is cached: the same object is returned until one of the underlying records changes.
@@ -406,28 +369,18 @@ def read_policy_history(
 def histories_in(state_view: StateView, owner: str, domain: str = "") -> list[PolicyHistory]:
     """Returns the histories of the committed policies of `owner`, including deleted ones, ordered by ID."""
     subjects = sorted(committed_state(state_view).iter_subjects(owner, "policies"))
-    return [
-        read_policy_history(state_view, owner, subject.partition("/")[2], domain)
-        for subject in subjects
-    ]
+    return [read_policy_history(state_view, owner, subject.partition("/")[2], domain) for subject in subjects]
 
 
 def histories_on_path(state_view: StateView, domain: str) -> list[PolicyHistory]:
     """Returns the histories of all policies that a domain declares or inherits, from the root down."""
-    return [
-        history
-        for owner in path_to(state_view, domain)
-        for history in histories_in(state_view, owner, domain)
-    ]
+    return [history for owner in path_to(state_view, domain) for history in histories_in(state_view, owner, domain)]
 
 
-def read_revision(
-    state_view: StateView, history: PolicyHistory, revision_id: str
-) -> Revision | None:
+def read_revision(state_view: StateView, history: PolicyHistory, revision_id: str) -> Revision | None:
     """Returns a policy revision, even if it was pruned, or None if it has not been replicated to this controller."""
     return history.find(revision_id) or next(
-        _read_revisions(state_view, history.owner, history.policy, history.domain, [revision_id]),
-        None,
+        _read_revisions(state_view, history.owner, history.policy, history.domain, [revision_id]), None
     )
 
 
@@ -450,11 +403,7 @@ def get_history_keys(state: FederationState, domain: str) -> list[Key]:
         ("revisions", (POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE)),
         ("stops", (ROLLOUT_MARKS, SITE_CLEARANCE)),
     ):
-        keys += (
-            Key(domain, subject, aspect)
-            for subject in state.iter_subjects(domain, kind)
-            for aspect in aspects
-        )
+        keys += (Key(domain, subject, aspect) for subject in state.iter_subjects(domain, kind) for aspect in aspects)
     return keys
 
 
@@ -486,9 +435,7 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     is_live = spec is not None and exists(state_view, owner, subject)
     writes = state_view.siblings(Key(owner, subject, POLICY_HISTORY))
     index = _merge_indexes(writes, spec if is_live else None)
-    revisions = _add_holds(
-        list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers))
-    )
+    revisions = _add_holds(list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers)))
     if local_stops := read_local_marks(state_view, RolloutId(owner, policy, ""), domain).stops:
         revisions = _add_local_stops(
             revisions, local_stops, partial(_read_revisions, state_view, owner, policy, domain)
@@ -521,9 +468,7 @@ def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
     if not (is_undone or withheld.is_deletion):
         return history
     pause = RolloutStop(
-        reason=f"revision {target.id} is being undone",
-        principal=f"controller:{history.owner}",
-        domain=history.owner,
+        reason=f"revision {target.id} is being undone", principal=f"controller:{history.owner}", domain=history.owner
     )
     marks = target.marks._replace(stops=(*target.marks.stops, pause))
     revisions[position] = replace(target, marks=marks)
@@ -531,12 +476,7 @@ def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
 
 
 def _read_revisions(
-    state_view: StateView,
-    owner: str,
-    policy: str,
-    domain: str,
-    ids: Iterable[str],
-    losers: Iterable[str] = (),
+    state_view: StateView, owner: str, policy: str, domain: str, ids: Iterable[str], losers: Iterable[str] = ()
 ) -> Iterator[Revision]:
     loser_ids, site = set(losers), find_site(get_authority_table(state_view), owner, domain)
     for revision_id in ids:
@@ -559,17 +499,13 @@ def _read_revisions(
 def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
     """Returns the revisions, newest first, with their holds and the pauses that they inherit from earlier revisions."""
     stable_positions = [
-        position
-        for position, revision in enumerate(revisions)
-        if revision.is_stable and not revision.is_loser
+        position for position, revision in enumerate(revisions) if revision.is_stable and not revision.is_loser
     ]
     holds: list[Hold] = []
     # The stops of revisions before the stable one are obsolete.
     for position in range(min(stable_positions, default=len(revisions) - 1), -1, -1):
         revision = revisions[position]
-        manual_stops = [
-            stop for stop in revision.marks.stops if is_manual(stop) and not stop.is_local
-        ]
+        manual_stops = [stop for stop in revision.marks.stops if is_manual(stop) and not stop.is_local]
         if not (holds or manual_stops):
             continue
         fields = read_fields(revision.spec)
@@ -662,9 +598,7 @@ def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop)
     return len(revisions)
 
 
-def _iter_held(
-    revisions: Sequence[Revision], start: int, end: int, stop: RolloutStop
-) -> Iterator[int]:
+def _iter_held(revisions: Sequence[Revision], start: int, end: int, stop: RolloutStop) -> Iterator[int]:
     """Yields the positions of the later revisions that retain the change between positions `end` and `start`."""
     if not is_manual(stop) or start == end or revisions[start].id != stop.revision:
         return
@@ -687,38 +621,23 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
     For example, if the winner has [3a, 2, 1] and the loser has [3b, 2, 1], newest first, the result is [3a, 3b, 2, 1].
     The winner is identified by its spec digest, so the order is consistent with any conflict strategy.
     """
-    indexes = [
-        write.body()
-        for write in sorted(writes, key=lambda sibling: (sibling.stamp, sibling.dot), reverse=True)
-    ]
+    indexes = [write.body() for write in sorted(writes, key=lambda sibling: (sibling.stamp, sibling.dot), reverse=True)]
     if len(indexes) < 2:
         return indexes[0] if indexes else RevisionIndex()
     digest = spec_digest(spec)
     winner, *losing_indexes = sorted(indexes, key=lambda index: index.spec_digest != digest)
-    ordered_ids, losing_ids = (
-        list(winner.revisions),
-        {loser for index in indexes for loser in index.losers},
-    )
+    ordered_ids, losing_ids = (list(winner.revisions), {loser for index in indexes for loser in index.losers})
     for losing_index in losing_indexes:
         ids = list(losing_index.revisions)
-        common_index = next(
-            (offset for offset, revision_id in enumerate(ids) if revision_id in ordered_ids),
-            len(ids),
-        )
-        position = (
-            max(1, ordered_ids.index(ids[common_index]))
-            if common_index < len(ids)
-            else len(ordered_ids)
-        )
+        common_index = next((offset for offset, revision_id in enumerate(ids) if revision_id in ordered_ids), len(ids))
+        position = max(1, ordered_ids.index(ids[common_index])) if common_index < len(ids) else len(ordered_ids)
         ordered_ids[position:position] = ids[:common_index]
         losing_ids.update(ids[:common_index])
     return RevisionIndex(
         spec_digest=winner.spec_digest,
         revisions=ordered_ids,
         losers=[revision_id for revision_id in ordered_ids[1:] if revision_id in losing_ids],
-        authors=dict.fromkeys(
-            author for index in (*losing_indexes, winner) for author in index.authors
-        ),
+        authors=dict.fromkeys(author for index in (*losing_indexes, winner) for author in index.authors),
     )
 
 
@@ -776,6 +695,4 @@ class _ReadRecorder:
 
 
 #: The histories of each state, by owner, policy and domain. A rebuilt state has a new table, and so an empty cache.
-_CACHES: Final = WeakKeyDictionary[
-    SubjectTable, dict[tuple[str, str, str], tuple[PolicyHistory, _HistoryInputs]]
-]()
+_CACHES: Final = WeakKeyDictionary[SubjectTable, dict[tuple[str, str, str], tuple[PolicyHistory, _HistoryInputs]]]()

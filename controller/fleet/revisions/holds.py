@@ -44,19 +44,14 @@ class Hold(NamedTuple):
     def describe(self) -> str:
         """Describes who stopped which revision, and why."""
         stop = self.stop
-        action = (
-            f"{stop.principal} {'aborted' if stop.abort else 'paused'} revision {self.revision}"
-        )
+        action = f"{stop.principal} {'aborted' if stop.abort else 'paused'} revision {self.revision}"
         return f"{action} ({stop.reason})" if stop.reason else action
 
     def as_pause(self) -> RolloutStop:
         """Returns the stop as it applies to a later revision."""
         pause = RolloutStop()
         pause.CopyFrom(self.stop)
-        pause.abort, pause.reason = (
-            False,
-            f"{self.describe()}, and this revision retains its change",
-        )
+        pause.abort, pause.reason = (False, f"{self.describe()}, and this revision retains its change")
         return pause
 
 

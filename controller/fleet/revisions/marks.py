@@ -19,13 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    get_authority_table,
-    optional_ms,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, optional_ms, timestamp
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
@@ -127,9 +121,7 @@ def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> M
     including their local stops.
     """
     marks = _merge_marks(state_view, rollout.key_in(rollout.owner))
-    _add_stops(
-        marks, _stops_in(state_view, rollout, _path_below(state_view, rollout.owner, domain))
-    )
+    _add_stops(marks, _stops_in(state_view, rollout, _path_below(state_view, rollout.owner, domain)))
     local_marks = read_local_marks(state_view, rollout, domain)
     local_stops = (stop for stop in local_marks.stops if stop.revision == rollout.revision)
     return Marks(
@@ -249,9 +241,7 @@ def draft_local_stop(
         run_record.has_changes or run_record.used or run_record.failures
     )
     applied_revisions = [
-        revision
-        for revision in run_record.applied_revisions
-        if not (is_unfinished and revision == rollout.revision)
+        revision for revision in run_record.applied_revisions if not (is_unfinished and revision == rollout.revision)
     ]
     stop = RolloutStop(
         id=_derive_stop_id(domain, f"{rollout.revision}\0{retries}\0{cause}", abort),
@@ -279,9 +269,7 @@ def draft_local_stop(
     )
 
 
-def draft_local_resume(
-    state_view: StateView, rollout: RolloutId, domain: str, *, retry: bool = False
-) -> MarksDraft:
+def draft_local_resume(state_view: StateView, rollout: RolloutId, domain: str, *, retry: bool = False) -> MarksDraft:
     """Drafts a resume that lifts all local stops of `domain`, but not those of its ancestors or descendants.
 
     If `retry` is true, the nodes in the subtree on which the rollout has failed try again.
@@ -364,9 +352,7 @@ def _derive_stop_id(domain: str, cause: str, abort: bool) -> int:
 
 
 def _sort_stops(stops: Iterable[RolloutStop]) -> tuple[RolloutStop, ...]:
-    return tuple(
-        sorted(stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id))
-    )
+    return tuple(sorted(stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id)))
 
 
 def _path_below(state_view: StateView, owner: str, domain: str) -> Sequence[str]:
@@ -383,10 +369,7 @@ def _owner_marks(state_view: StateView, rollout: RolloutId) -> MarksDraft:
 def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
     """Combines the concurrent values of a key into a new message."""
     values = [
-        write.body()
-        for write in sorted(
-            state_view.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot)
-        )
+        write.body() for write in sorted(state_view.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot))
     ]
     if len(values) < 2:
         return values[0] if values else RolloutMarks()
@@ -396,14 +379,10 @@ def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
 
     merged_marks = RolloutMarks(
         approval=max(
-            collect_field("approval"),
-            key=lambda approval: approval.approve_time.ToMilliseconds(),
-            default=None,
+            collect_field("approval"), key=lambda approval: approval.approve_time.ToMilliseconds(), default=None
         ),
         stable_time=min(
-            collect_field("stable_time"),
-            key=lambda stable_time: stable_time.ToMilliseconds(),
-            default=None,
+            collect_field("stable_time"), key=lambda stable_time: stable_time.ToMilliseconds(), default=None
         ),
         resumed_stops=sorted({stop for value in values for stop in value.resumed_stops}),
         resumes=max(value.resumes for value in values),
@@ -428,13 +407,8 @@ def _with_stops(
     skipped if an equally strict entry is already active.
     """
     key = rollout.key_in(domain)
-    marks, resumed_ids = (
-        _merge_marks(state_view, key),
-        set(_owner_marks(state_view, rollout)[1].resumed_stops),
-    )
-    active_stops = [
-        existing_stop for existing_stop in marks.stops if existing_stop.id not in resumed_ids
-    ]
+    marks, resumed_ids = (_merge_marks(state_view, key), set(_owner_marks(state_view, rollout)[1].resumed_stops))
+    active_stops = [existing_stop for existing_stop in marks.stops if existing_stop.id not in resumed_ids]
     previous_count = len(active_stops)
     for stop in stops:
         is_adopted = stop.domain != domain
@@ -456,15 +430,11 @@ def _descendant_stops(state_view: StateView, rollout: RolloutId, domain: str) ->
     """Returns the pauses and aborts recorded by the subdomains of `domain`."""
     tree = get_authority_table(state_view)
     writers = committed_state(state_view).domains_of_subject.get(rollout.stops_subject, ())
-    descendants = sorted(
-        writer for writer in writers if writer != domain and tree.is_within(writer, domain)
-    )
+    descendants = sorted(writer for writer in writers if writer != domain and tree.is_within(writer, domain))
     return _stops_in(state_view, rollout, descendants)
 
 
-def _stops_in(
-    state_view: StateView, rollout: RolloutId, domains: Iterable[str]
-) -> list[RolloutStop]:
+def _stops_in(state_view: StateView, rollout: RolloutId, domains: Iterable[str]) -> list[RolloutStop]:
     """Returns the pauses and aborts recorded in `domains`.
 
     The stored principal cannot be trusted, so each entry is attributed to the controller that wrote it.

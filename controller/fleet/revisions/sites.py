@@ -54,9 +54,7 @@ def read_clearance_ms(state_view: StateView, rollout: RolloutId, domain: str) ->
     return min((write.body().time.ToMilliseconds() for write in writes), default=None)
 
 
-def draft_clearance(
-    state_view: StateView, rollout: RolloutId, domain: str, now_ms: int
-) -> ClearanceDraft | None:
+def draft_clearance(state_view: StateView, rollout: RolloutId, domain: str, now_ms: int) -> ClearanceDraft | None:
     """Drafts the clearance of the owning domain or of a site. Returns None if the domain has already recorded it."""
     if read_clearance_ms(state_view, rollout, domain) is not None:
         return None

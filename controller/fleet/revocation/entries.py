@@ -67,14 +67,10 @@ def read_revocation(state_view: StateView, domain: str, subject: str) -> Revocat
     winner = state_view.winner(key)
     if winner is None or not is_revocation_subject(subject):
         return None
-    specs: list[revocation_pb2.RevocationSpec] = [
-        write.body() for write in state_view.siblings(key)
-    ]
+    specs: list[revocation_pb2.RevocationSpec] = [write.body() for write in state_view.siblings(key)]
     cutoffs_s = [_issued_before_s(state_view, key, write) for write in state_view.siblings(key)]
     is_identity = subject.startswith(f"{COLLECTION}/identity-")
-    expiries_ms = [
-        value.expire_time.ToMilliseconds() for value in specs if value.HasField("expire_time")
-    ]
+    expiries_ms = [value.expire_time.ToMilliseconds() for value in specs if value.HasField("expire_time")]
     spec: revocation_pb2.RevocationSpec = winner.body()
     owners = sorted((value.revoke_time.ToMilliseconds(), value.principal) for value in specs)
     return RevocationEntry(
@@ -173,11 +169,7 @@ class Revocations:
             entry = get_entry(domain, identity_subject(principal))
         except InvalidWrite:
             return None
-        if (
-            entry is None
-            or entry.issued_before_s is None
-            or lineage_start_s >= entry.issued_before_s
-        ):
+        if entry is None or entry.issued_before_s is None or lineage_start_s >= entry.issued_before_s:
             return None
         return entry
 
@@ -228,9 +220,7 @@ class Revocations:
             for domain, subject in list(self._state.iter_subjects_in_all_domains(COLLECTION)):
                 self._index(domain, subject)
         while (expired_key := self._expiries.pop_due(now_ms)) is not None:
-            self._last_expiry_ms = max(
-                self._last_expiry_ms, self._entries[expired_key].expire_ms or 0
-            )
+            self._last_expiry_ms = max(self._last_expiry_ms, self._entries[expired_key].expire_ms or 0)
             self._unindex(*expired_key)
 
     def _index(self, domain: str, subject: str) -> None:
@@ -246,9 +236,7 @@ class Revocations:
         for principal, revoke_ms in entry.revoke_ms_by_owner.items():
             owner = (domain, principal)
             self._subjects_by_owner[owner].add(subject)
-            self._last_revocation_ms_by_owner[owner] = max(
-                self._last_revocation_ms_by_owner.get(owner, 0), revoke_ms
-            )
+            self._last_revocation_ms_by_owner[owner] = max(self._last_revocation_ms_by_owner.get(owner, 0), revoke_ms)
         if entry.expire_ms is not None:
             self._expiries.put((domain, subject), entry.expire_ms)
 
@@ -300,17 +288,13 @@ class RevokedCallers:
         #: Ordered from least to most recently seen.
         self._callers: OrderedDict[tuple[str, str], RevokedCaller] = OrderedDict()
 
-    def record_rejection(
-        self, domain: str, principal: str, message: str, *, is_ca_withdrawn: bool = False
-    ) -> None:
+    def record_rejection(self, domain: str, principal: str, message: str, *, is_ca_withdrawn: bool = False) -> None:
         """Records a rejected request."""
         caller, now_ms = (domain, principal), self._now_ms()
         record = self._callers.get(caller)
         if record is None or now_ms - record.last_ms > CALLER_TTL_MS:
             record = RevokedCaller(domain, principal, now_ms, now_ms, message)
-        self._callers[caller] = replace(
-            record, last_ms=now_ms, message=message, is_ca_withdrawn=is_ca_withdrawn
-        )
+        self._callers[caller] = replace(record, last_ms=now_ms, message=message, is_ca_withdrawn=is_ca_withdrawn)
         self._callers.move_to_end(caller)
         if len(self._callers) > MAX_CALLERS:
             self._callers.popitem(last=False)

@@ -35,16 +35,10 @@ def certificate_owner(state_view: StateView, domain: str, subject: str) -> tuple
     principal = f"{Kind.RELAY if is_relay else Kind.NODE}:{subject.partition('/')[2]}"
     agent_key: reconnect_pb2.AgentKey | None = AGENT_KEY.read(state_view, domain, subject)
     try:
-        issuer = (
-            Identity.parse(agent_key.certificate_identity).domain
-            if agent_key is not None
-            else domain
-        )
+        issuer = Identity.parse(agent_key.certificate_identity).domain if agent_key is not None else domain
     except NameInvalid:
         issuer = domain
-    return principal, issuer if get_authority_table(state_view).is_within(
-        domain, issuer
-    ) else domain
+    return principal, issuer if get_authority_table(state_view).is_within(domain, issuer) else domain
 
 
 def build_node_revocation(
@@ -99,26 +93,13 @@ def is_node_revoked(
         return False
     chain = chain or facts_pb2.TrustChain()
     revocation_subjects = [
-        *(
-            target
-            for _, target in CertificateRef(
-                issuer_domain, chain.fingerprint, chain.serial_number
-            ).keys
-        ),
+        *(target for _, target in CertificateRef(issuer_domain, chain.fingerprint, chain.serial_number).keys),
         *(fingerprint_subject(digest.hex()) for digest in chain.renewed_from[:MAX_RENEWED_FROM]),
-        *(
-            identity_subject(f"{kind}:{subject.partition('/')[2]}")
-            for kind in (Kind.NODE, Kind.RELAY)
-        ),
+        *(identity_subject(f"{kind}:{subject.partition('/')[2]}") for kind in (Kind.NODE, Kind.RELAY)),
     ]
     lineage_start_s = chain.lineage_start_time.seconds or chain.validate_time.seconds
-    entries = filter(
-        None, (read_revocation(state_view, issuer_domain, target) for target in revocation_subjects)
-    )
-    return any(
-        entry.issued_before_s is None or lineage_start_s < entry.issued_before_s
-        for entry in entries
-    )
+    entries = filter(None, (read_revocation(state_view, issuer_domain, target) for target in revocation_subjects))
+    return any(entry.issued_before_s is None or lineage_start_s < entry.issued_before_s for entry in entries)
 
 
 def is_issuer_revoked(state_view: StateView, issuer: str) -> bool:
@@ -128,26 +109,16 @@ def is_issuer_revoked(state_view: StateView, issuer: str) -> bool:
     if trust is None:
         return False
     ca_certificate = next(
-        (
-            certificate
-            for certificate in trust.certificates
-            if compute_certificate_key_hash(certificate) == key_hash
-        ),
+        (certificate for certificate in trust.certificates if compute_certificate_key_hash(certificate) == key_hash),
         None,
     )
     if ca_certificate is None or key_hash in trust.withdrawn:
         return key_hash in trust.withdrawn
     try:
-        chain = list(
-            iter_certificate_refs(
-                (ca_certificate, *resolve_issuer_chain(state_view, ca_certificate, ()))
-            )
-        )
+        chain = list(iter_certificate_refs((ca_certificate, *resolve_issuer_chain(state_view, ca_certificate, ()))))
     except CertificateRejected:
         return True
-    return any(
-        read_revocation(state_view, *key) for certificate in chain for key in certificate.keys
-    )
+    return any(read_revocation(state_view, *key) for certificate in chain for key in certificate.keys)
 
 
 def revoked_principals(state_view: StateView, domain: str, subject: str) -> set[str]:

@@ -20,13 +20,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from federation.errors import InvalidWrite, WrongState
 from federation.state.state import FederationState
 from souverix.trust.ca import BACKDATE_MARGIN, MAX_LEAF_LIFETIME
-from souverix.trust.certificates import (
-    certificate_identity,
-    fingerprint,
-    is_pem,
-    parse_der,
-    parse_pem,
-)
+from souverix.trust.certificates import certificate_identity, fingerprint, is_pem, parse_der, parse_pem
 from souverix.trust.errors import CertificateRejected, NameInvalid
 from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.lineage import get_lineage
@@ -83,11 +77,7 @@ def fingerprint_subject(fingerprint: str) -> str:
 def parse_fingerprint_subject(subject: str) -> bytes | None:
     """Extracts the fingerprint from a revocation subject, or returns None for other kinds of subject."""
     hex_digits = subject.removeprefix(_BY_FINGERPRINT)
-    return (
-        bytes.fromhex(hex_digits)
-        if hex_digits != subject and _FINGERPRINT.fullmatch(hex_digits)
-        else None
-    )
+    return bytes.fromhex(hex_digits) if hex_digits != subject and _FINGERPRINT.fullmatch(hex_digits) else None
 
 
 def revocation_subject(certificates: revocation_pb2.RevokedCertificates) -> str:
@@ -114,9 +104,7 @@ def revocation_subject(certificates: revocation_pb2.RevokedCertificates) -> str:
         case "identity":
             return identity_subject(certificates.identity.principal)
         case _:
-            raise InvalidWrite(
-                "nothing to revoke: specify a certificate, fingerprint, serial_number or identity"
-            )
+            raise InvalidWrite("nothing to revoke: specify a certificate, fingerprint, serial_number or identity")
 
 
 def identity_subject(principal: str) -> str:
@@ -216,9 +204,7 @@ def parse_revocation_request(
             certificates.serial_number = request.serial_number.lower().lstrip("0")
         case "identity":
             certificates.identity.CopyFrom(request.identity)
-    return RevocationRequest(
-        certificates, revocation_subject(certificates), expire_ms, principal, is_renewed
-    )
+    return RevocationRequest(certificates, revocation_subject(certificates), expire_ms, principal, is_renewed)
 
 
 def build_revocation_spec(
@@ -262,16 +248,11 @@ def _identity_cutoff_s(identity: revocation_pb2.RevokedIdentity, now_ms: int) ->
             field="identity.issued_before",
         )
     if before_ms <= 0:
-        raise InvalidWrite(
-            "identity.issued_before must be later than the Unix epoch",
-            field="identity.issued_before",
-        )
+        raise InvalidWrite("identity.issued_before must be later than the Unix epoch", field="identity.issued_before")
     return -(-before_ms // 1000)
 
 
-def _parse_certificate(
-    data: bytes, domain: str, get_parent: Callable[[str], str]
-) -> x509.Certificate:
+def _parse_certificate(data: bytes, domain: str, get_parent: Callable[[str], str]) -> x509.Certificate:
     """Parses a PEM or DER certificate. Raises `InvalidWrite` if it is malformed or does not belong to the CA of
     `domain`.
     """
@@ -281,10 +262,7 @@ def _parse_certificate(
     except CertificateRejected as error:
         raise InvalidWrite(f"certificate: {error}", field="certificate") from error
     if identity.is_root:
-        raise InvalidWrite(
-            "the root CA certificate cannot be revoked; rotate the root CA instead",
-            field="certificate",
-        )
+        raise InvalidWrite("the root CA certificate cannot be revoked; rotate the root CA instead", field="certificate")
     is_ca = identity.kind is Kind.CA
     issuer = get_parent(identity.domain) if is_ca else identity.domain
     if issuer != domain:

@@ -6,11 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.edits import (
-    draft_revision,
-    draft_spec,
-    extract_snapshot,
-)
+from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.gates import describe_changed_release
@@ -35,11 +31,7 @@ def draft_policy_action(
     Raises `NotFound` for an unknown policy or revision, and `WrongState` if the action would have no effect.
     """
     if history.latest is None:
-        raise NotFound(
-            f"{history.name} not found on this controller",
-            subject=history.name,
-            domain=history.owner,
-        )
+        raise NotFound(f"{history.name} not found on this controller", subject=history.name, domain=history.owner)
     action = _PolicyAction(state_view, write, history, history.latest, request, principal, now_ms)
     handlers: dict[int, Callable[[], str]] = {
         rollout_pb2.ROLLOUT_ACTION_APPROVE: action.approve,
@@ -66,11 +58,7 @@ def undo_target(history: PolicyHistory) -> Revision | None:
 
 
 def draft_user_stop(
-    state_view: StateView,
-    rollout: RolloutId,
-    request: rollout_pb2.ControlRolloutRequest,
-    principal: str,
-    now_ms: int,
+    state_view: StateView, rollout: RolloutId, request: rollout_pb2.ControlRolloutRequest, principal: str, now_ms: int
 ) -> MarksDraft | None:
     """Drafts a user's pause or abort of a policy or job rollout.
 
@@ -164,9 +152,7 @@ class _PolicyAction:
         if reason := describe_changed_release(self.state_view, self.latest):
             raise self._wrong_state_error(reason)
         strategy = self.history.last_spec.strategy
-        draft = marks.draft_approval(
-            self.state_view, self.latest.rollout, self.principal, strategy, self.now_ms
-        )
+        draft = marks.draft_approval(self.state_view, self.latest.rollout, self.principal, strategy, self.now_ms)
         return self._write_marks(self.latest, draft)
 
     def stop(self, default: Revision | None) -> str:
@@ -178,21 +164,15 @@ class _PolicyAction:
             default = self.latest
         revision = self._requested_revision() or default
         self._require_staged(revision)
-        draft = draft_user_stop(
-            self.state_view, revision.rollout, self.request, self.principal, self.now_ms
-        )
+        draft = draft_user_stop(self.state_view, revision.rollout, self.request, self.principal, self.now_ms)
         return self._write_marks(revision, draft)
 
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
         paused_revision = _first(
-            candidate
-            for candidate in (self.history.target, self.latest)
-            if candidate and candidate.is_paused
+            candidate for candidate in (self.history.target, self.latest) if candidate and candidate.is_paused
         )
-        revision = (
-            self._requested_revision() or paused_revision or self.history.current or self.latest
-        )
+        revision = self._requested_revision() or paused_revision or self.history.current or self.latest
         self._require_staged(revision)
         if revision.is_aborted:
             raise self._wrong_state_error(
@@ -201,9 +181,7 @@ class _PolicyAction:
             )
         is_stable = revision.stable_ms is not None
         inherited = [hold.as_pause() for hold in revision.holds if hold.revision != revision.id]
-        draft = marks.draft_resume(
-            self.state_view, revision.rollout, is_stable=is_stable, inherited=inherited
-        )
+        draft = marks.draft_resume(self.state_view, revision.rollout, is_stable=is_stable, inherited=inherited)
         return self._write_marks(revision, draft)
 
     def retry(self) -> str:
@@ -226,18 +204,10 @@ class _PolicyAction:
         """Creates a new revision with the content of an earlier revision. The policy keeps its current strategy."""
         target_revision = self._requested_revision() or undo_target(self.history)
         if target_revision is None:
-            raise self._wrong_state_error(
-                "there is no earlier revision to roll back to; edit or delete the policy"
-            )
+            raise self._wrong_state_error("there is no earlier revision to roll back to; edit or delete the policy")
         if not (_has_different_content(target_revision, self.latest) or self.request.skip_waves):
-            raise self._wrong_state_error(
-                f"the policy already has the content of revision {target_revision.id}"
-            )
-        spec = (
-            None
-            if target_revision.is_deletion
-            else with_snapshot(self.history.last_spec, target_revision.spec)
-        )
+            raise self._wrong_state_error(f"the policy already has the content of revision {target_revision.id}")
+        spec = None if target_revision.is_deletion else with_snapshot(self.history.last_spec, target_revision.spec)
         suffix = ", skipping waves" if self.request.skip_waves else ""
         revision = draft_revision(
             self.state_view,
@@ -272,9 +242,7 @@ class _PolicyAction:
 
     def _require_latest(self) -> None:
         if self._requested_revision() not in (None, self.latest):
-            raise self._wrong_state_error(
-                f"revision {self.request.revision} was superseded by {self.latest.id}"
-            )
+            raise self._wrong_state_error(f"revision {self.request.revision} was superseded by {self.latest.id}")
 
     def _require_staged(self, revision: Revision) -> None:
         is_rollback_target = revision is self.history.target and self.history.is_staged
@@ -300,10 +268,7 @@ class _PolicyAction:
 
 
 def _has_different_content(first: Revision, second: Revision) -> bool:
-    return (first.is_deletion, extract_snapshot(first.spec)) != (
-        second.is_deletion,
-        extract_snapshot(second.spec),
-    )
+    return (first.is_deletion, extract_snapshot(first.spec)) != (second.is_deletion, extract_snapshot(second.spec))
 
 
 def _first(revisions: Iterable[Revision]) -> Revision | None:

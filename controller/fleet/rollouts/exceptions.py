@@ -11,11 +11,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from controller.fleet.desired.change_rules import (
-    ConstraintLevel,
-    get_inherited_constraints,
-    get_inherited_freezes,
-)
+from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints, get_inherited_freezes
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.marks import MAX_REASON_LENGTH
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
@@ -87,8 +83,7 @@ def get_restrictions(state_view: StateView, domain: str, name: str, now_ms: int)
         return Restrictions(get_inherited_constraints(state_view, domain))
     widest = min(active_exceptions, key=lambda exception: path.index(exception.freeze_domain))
     return Restrictions(
-        get_inherited_freezes(state_view, domain, widest.freeze_domain),
-        widest.expire_time.ToMilliseconds(),
+        get_inherited_freezes(state_view, domain, widest.freeze_domain), widest.expire_time.ToMilliseconds()
     )
 
 
@@ -100,8 +95,7 @@ def get_excepted_groups(state_view: StateView, domain: str, name: str, now_ms: i
     return {
         group
         for ancestor in path_to(state_view, domain)
-        if (write := _find_exception(state_view, ancestor, name))
-        and now_ms < write.body().expire_time.ToMilliseconds()
+        if (write := _find_exception(state_view, ancestor, name)) and now_ms < write.body().expire_time.ToMilliseconds()
         for group in write.body().groups
     }
 
@@ -116,9 +110,7 @@ def get_exception_end_times(state_view: StateView, domain: str) -> dict[str, int
         for subject in committed_state(state_view).iter_subjects(ancestor, EXCEPTIONS):
             run = parse_exception_subject(ancestor, subject)
             if run and (exception := ROLLOUT_EXCEPTION.read(state_view, ancestor, subject)):
-                end_times_ms[run.name] = max(
-                    end_times_ms.get(run.name, 0), exception.expire_time.ToMilliseconds()
-                )
+                end_times_ms[run.name] = max(end_times_ms.get(run.name, 0), exception.expire_time.ToMilliseconds())
     return end_times_ms
 
 
@@ -139,16 +131,13 @@ def list_exceptions(state_view: StateView, run: DomainRun) -> list[RolloutExcept
             principal=write.principal,
         )
         for domain in sorted(domains)
-        if tree.is_within(domain, run.domain)
-        and (write := _find_exception(state_view, domain, run.name))
+        if tree.is_within(domain, run.domain) and (write := _find_exception(state_view, domain, run.name))
     ]
     exceptions.sort(key=lambda exception: -exception.expire_time.ToMilliseconds())
     return exceptions[:MAX_LISTED]
 
 
-def _find_exception(
-    state_view: StateView, domain: str, name: str
-) -> Write[RolloutException] | None:
+def _find_exception(state_view: StateView, domain: str, name: str) -> Write[RolloutException] | None:
     """Returns the write of a domain's exception for a policy or job, even if it has expired, or None.
 
     An exception that was granted to a deleted job does not apply to a new job with the same name.

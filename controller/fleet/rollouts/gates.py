@@ -7,19 +7,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.fleet.desired.change_rules import (
-    ConstraintLevel,
-)
+from controller.fleet.desired.change_rules import ConstraintLevel
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.missing_content import (
-    describe_missing,
-    missing_content,
-    upload_command,
-)
+from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command
 from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
@@ -59,15 +53,11 @@ def find_site_revision(history: PolicyHistory) -> SiteRevision:
     return SiteRevision(revision, latest, reason)
 
 
-def get_revision_restrictions(
-    state_view: StateView, revision: Revision, domain: str, now_ms: int
-) -> Restrictions:
+def get_revision_restrictions(state_view: StateView, revision: Revision, domain: str, now_ms: int) -> Restrictions:
     """Returns the freezes, constraints and blockers that delay a revision in a domain at `now_ms`."""
     name = get_resource_name(revision.owner, f"policies/{revision.policy}")
     restrictions = get_restrictions(state_view, domain, name, now_ms)
-    if blocker := why_release_changed(state_view, revision) or explain_missing_release(
-        state_view, revision, domain
-    ):
+    if blocker := why_release_changed(state_view, revision) or explain_missing_release(state_view, revision, domain):
         restrictions.levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return restrictions
 
@@ -108,10 +98,7 @@ def explain_missing_release(state_view: StateView, revision: Revision, domain: s
         version, digest = component.target_version, revision.record.release_digests.get(name)
         if digest is None:
             continue
-        if all(
-            artifact.claim.digest != digest
-            for artifact in supply_policy.index.artifacts(domain, version, name)
-        ):
+        if all(artifact.claim.digest != digest for artifact in supply_policy.index.artifacts(domain, version, name)):
             return f"domain {domain} has no artifact for {name} {version}"
         if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
             coverage = supply_policy.coverage(domain, version, name)
@@ -120,9 +107,7 @@ def explain_missing_release(state_view: StateView, revision: Revision, domain: s
     return describe_lost_payload(state_view, supply_policy.index, domain, revision.spec)
 
 
-def describe_lost_payload(
-    state_view: StateView, index: ReleaseIndex, domain: str, spec: policy_pb2.PolicySpec
-) -> str:
+def describe_lost_payload(state_view: StateView, index: ReleaseIndex, domain: str, spec: policy_pb2.PolicySpec) -> str:
     """Describes a lost payload that must be uploaded again, or returns an empty string.
 
     Checks the artifacts in `index` that the versions in `spec` resolve to in `domain`.
@@ -130,8 +115,6 @@ def describe_lost_payload(
     for name, component in sorted(spec.components.items()):
         for artifact in index.artifacts(domain, component.target_version, name):
             location = (artifact.claim.domain, artifact.subject)
-            if payloads := [
-                content for content in missing_content(state_view, *location) if content.payload
-            ]:
+            if payloads := [content for content in missing_content(state_view, *location) if content.payload]:
                 return f"{describe_missing(*location, payloads)}: {upload_command(*location)}"
     return ""

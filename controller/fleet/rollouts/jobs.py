@@ -5,9 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final, NamedTuple
 
-from controller.fleet.desired.change_rules import (
-    ConstraintLevel,
-)
+from controller.fleet.desired.change_rules import ConstraintLevel
 from controller.fleet.revisions.marks import JOB_UID_PREFIX, Marks, RolloutId, read_marks
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
@@ -64,10 +62,7 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     write = state_view.winner(Key(owner, subject, JOB))
     if write is None or not exists(state_view, owner, subject):
         return None
-    spec, create_ms = (
-        write.body(),
-        EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds(),
-    )
+    spec, create_ms = (write.body(), EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds())
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
     rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
     marks = read_marks(state_view, rollout, domain)
@@ -88,9 +83,7 @@ def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: i
     """Returns the constraints, freezes and missing approvals that delay a job in a domain at `now_ms`."""
     restrictions = get_restrictions(state_view, domain, job.name, now_ms)
     if reason := why_unapproved(job):
-        restrictions.levels.append(
-            ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason)
-        )
+        restrictions.levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return restrictions
 
 

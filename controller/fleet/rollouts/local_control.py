@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.history import (
-    PolicyHistory,
-    Revision,
-    parse_generation,
-    read_policy_history,
-)
+from controller.fleet.revisions.history import PolicyHistory, Revision, parse_generation, read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.marks import Marks, MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.controls import stop_locally
@@ -28,12 +23,7 @@ from souverix.v1.rollout_pb2 import (
 )
 
 #: The actions that a domain can apply to its share of an inherited rollout.
-LOCAL_ACTIONS = (
-    ROLLOUT_ACTION_PAUSE,
-    ROLLOUT_ACTION_ABORT,
-    ROLLOUT_ACTION_RESUME,
-    ROLLOUT_ACTION_RETRY,
-)
+LOCAL_ACTIONS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT, ROLLOUT_ACTION_RESUME, ROLLOUT_ACTION_RETRY)
 
 
 def draft_local_action(
@@ -84,9 +74,7 @@ def draft_local_action(
             raise _wrong_state_error(run, f"it has no stop of {run.domain} to lift")
         # After a rollback, nodes attempt the revision again, so the same failures must stop it again.
         lifts_abort = not run.is_job and any(stop.abort for stop in own_stops)
-        key, record = marks.draft_local_resume(
-            state_view, subject.rollout, run.domain, retry=is_retry or lifts_abort
-        )
+        key, record = marks.draft_local_resume(state_view, subject.rollout, run.domain, retry=is_retry or lifts_abort)
         write(*key, record)
     return "" if isinstance(subject, Job) else subject.id
 
@@ -113,9 +101,7 @@ def draft_end_of_holds(state_view: StateView, run: DomainRun) -> MarksDraft | No
     return marks.draft_replaced_stops(state_view, rollout, run.domain, generations_by_stop)
 
 
-def iter_local_stops(
-    state_view: StateView, run: DomainRun
-) -> Iterator[tuple[RolloutStop, Revision | Job]]:
+def iter_local_stops(state_view: StateView, run: DomainRun) -> Iterator[tuple[RolloutStop, Revision | Job]]:
     """Yields the effective local stops in a run's subtree, each with the revision or job that it stops."""
     tree = get_authority_table(state_view)
     kind = marks.JOB_UID_PREFIX if run.is_job else ""
@@ -139,9 +125,7 @@ def iter_local_stops(
         }.values()
 
 
-def _select_revision(
-    run: DomainRun, history: PolicyHistory, request: ControlRolloutRequest
-) -> Revision:
+def _select_revision(run: DomainRun, history: PolicyHistory, request: ControlRolloutRequest) -> Revision:
     """Returns the revision that the subtree is rolling out. Raises `WrongState` if the action cannot apply to it."""
     revision = history.offered or history.current
     if revision is None:

@@ -25,8 +25,7 @@ from souverix.v1 import artifact_pb2, supply_chain_pb2
 
 #: The note shown in verdicts and twins for a verified release whose signatures cover only its digest.
 VERSION_NOT_PROVED: Final = (
-    "the signature covers the content but not the version; add REQUIREMENT_VERSION to the supply "
-    "policy to require both"
+    "the signature covers the content but not the version; add REQUIREMENT_VERSION to the supply policy to require both"
 )
 
 
@@ -44,20 +43,14 @@ def recorded_verdict(
     state_view: StateView, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactVerdict | None:
     """Returns an artifact's stored verdict, or None if there is no verdict for `spec`. The verdict may be stale."""
-    verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(
-        state_view, domain, subject
-    )
+    verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(state_view, domain, subject)
     if verdict is None or verdict.spec_digest != spec_digest(spec):
         return None
     return verdict
 
 
 def is_stale(
-    state_view: StateView,
-    domain: str,
-    verdict: artifact_pb2.ArtifactVerdict,
-    now_ms: int,
-    digest: str = "",
+    state_view: StateView, domain: str, verdict: artifact_pb2.ArtifactVerdict, now_ms: int, digest: str = ""
 ) -> bool:
     """Returns whether a verdict has expired or the trust policy has changed since it was issued.
 
@@ -69,11 +62,7 @@ def is_stale(
 
 
 def build_verdict(
-    verification: Verification,
-    spec: artifact_pb2.ArtifactSpec,
-    digest: str,
-    verifier: str,
-    now_ms: int,
+    verification: Verification, spec: artifact_pb2.ArtifactSpec, digest: str, verifier: str, now_ms: int
 ) -> artifact_pb2.ArtifactVerdict:
     """Builds an unsigned verdict from a verification result.
 
@@ -99,9 +88,7 @@ def build_verdict(
     return verdict
 
 
-def is_same_verdict(
-    left: artifact_pb2.ArtifactVerdict, right: artifact_pb2.ArtifactVerdict
-) -> bool:
+def is_same_verdict(left: artifact_pb2.ArtifactVerdict, right: artifact_pb2.ArtifactVerdict) -> bool:
     """Returns whether two verdicts are equal, ignoring their time, verifier and signature."""
     left_copy, right_copy = artifact_pb2.ArtifactVerdict(), artifact_pb2.ArtifactVerdict()
     for verdict, verdict_copy in ((left, left_copy), (right, right_copy)):
@@ -121,15 +108,12 @@ def collect_summary_trust(
     """
     path = state.authority.get_path(domain) or (domain,)
     policies = {
-        f"souverix:{get_policy_name(ancestor)}": trust_digest(effective_policy(state, ancestor))
-        for ancestor in path
+        f"souverix:{get_policy_name(ancestor)}": trust_digest(effective_policy(state, ancestor)) for ancestor in path
     }
     keys = []
     for ancestor in path:
         for controller, public_key in state.keys.unrevoked_keys(ancestor, state.authority):
-            retired_ms = state.keys.get_retire_time_ms(
-                controller, ancestor, compute_key_id(public_key)
-            )
+            retired_ms = state.keys.get_retire_time_ms(controller, ancestor, compute_key_id(public_key))
             if retired_ms is not None and (written_ms is None or written_ms >= retired_ms):
                 continue
             with contextlib.suppress(ValueError):
@@ -166,9 +150,7 @@ class AdmissionPolicy:
         self.index = ReleaseIndex(state_view)
         self._now_ms = now_ms
         self._policies: dict[str, artifact_pb2.SupplyPolicySpec] = {}
-        self._ranked_artifacts: dict[
-            tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]
-        ] = {}
+        self._ranked_artifacts: dict[tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]] = {}
 
     def mode(self, domain: str) -> int:
         """Returns a domain's effective `EnforcementMode`."""
@@ -194,9 +176,7 @@ class AdmissionPolicy:
             else Coverage("", 0, f"no artifact is registered for version {version}")
         )
 
-    def artifact(
-        self, domain: str, version: str, component: str, measured: str = ""
-    ) -> CoveringArtifact | None:
+    def artifact(self, domain: str, version: str, component: str, measured: str = "") -> CoveringArtifact | None:
         """Returns the artifact for a version, with its status and verdict, or None if there is no artifact.
 
         Args:
@@ -217,40 +197,24 @@ class AdmissionPolicy:
             ] or ranked_artifacts
         for coverage, artifact in ranked_artifacts[:1]:
             if component or version != artifact.claim.version:
-                verdict = ARTIFACT_VERDICT.read(
-                    self.state_view, artifact.claim.domain, artifact.subject
-                )
-                return (
-                    coverage,
-                    artifact.write.body(),
-                    verdict or artifact_pb2.ArtifactVerdict(),
-                )
+                verdict = ARTIFACT_VERDICT.read(self.state_view, artifact.claim.domain, artifact.subject)
+                return (coverage, artifact.write.body(), verdict or artifact_pb2.ArtifactVerdict())
         return None
 
-    def release_artifacts(
-        self, domain: str, version: str, component: str
-    ) -> list[DeclaredArtifact]:
+    def release_artifacts(self, domain: str, version: str, component: str) -> list[DeclaredArtifact]:
         """Returns all artifacts of the release that a version resolves to in a domain, from the root down."""
         ranked_artifacts = self._rank_artifacts(domain, version, component)
         artifacts = self.index.artifacts(domain, version, component)
-        return [
-            artifact
-            for artifact in artifacts
-            if artifact.claim.digest == ranked_artifacts[0][1].claim.digest
-        ]
+        return [artifact for artifact in artifacts if artifact.claim.digest == ranked_artifacts[0][1].claim.digest]
 
     def verified_digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of a version's verified releases in a domain."""
         ranked_artifacts = self._rank_artifacts(domain, version, component)
-        return {
-            artifact.claim.digest for coverage, artifact in ranked_artifacts if coverage.is_verified
-        }
+        return {artifact.claim.digest for coverage, artifact in ranked_artifacts if coverage.is_verified}
 
     def digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of all of a version's releases in a domain, verified or not."""
-        return {
-            artifact.claim.digest for artifact in self.index.artifacts(domain, version, component)
-        }
+        return {artifact.claim.digest for artifact in self.index.artifacts(domain, version, component)}
 
     def firmware(
         self, domain: str, version: str, model: str
@@ -261,29 +225,18 @@ class AdmissionPolicy:
         """
         for coverage, artifact in self._rank_artifacts(domain, version, model):
             if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
-                verdict = ARTIFACT_VERDICT.read(
-                    self.state_view, artifact.claim.domain, artifact.subject
-                )
+                verdict = ARTIFACT_VERDICT.read(self.state_view, artifact.claim.domain, artifact.subject)
                 valid_verdict = verdict if verdict and coverage.is_verified else None
-                return (
-                    artifact.name,
-                    artifact.write.body(),
-                    valid_verdict or artifact_pb2.ArtifactVerdict(),
-                )
+                return (artifact.name, artifact.write.body(), valid_verdict or artifact_pb2.ArtifactVerdict())
         return None
 
-    def _rank_artifacts(
-        self, domain: str, version: str, component: str
-    ) -> list[tuple[Coverage, DeclaredArtifact]]:
+    def _rank_artifacts(self, domain: str, version: str, component: str) -> list[tuple[Coverage, DeclaredArtifact]]:
         """Returns a version's artifacts with their verification status, preferred artifact first."""
         key = (domain, version, component)
         if key not in self._ranked_artifacts:
             firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
             self._ranked_artifacts[key] = sorted(
-                (
-                    (self.evaluate(domain, artifact), artifact)
-                    for artifact in self.index.artifacts(*key)
-                ),
+                ((self.evaluate(domain, artifact), artifact) for artifact in self.index.artifacts(*key)),
                 # Prefer software over firmware with the same version.
                 key=lambda pair: (pair[1].kind == firmware, not pair[0].is_verified, pair[1].name),
             )
@@ -303,9 +256,7 @@ class AdmissionPolicy:
         verdict = recorded_verdict(self.state_view, owner, artifact.subject, spec)
         if verdict is None:
             return Coverage(name, 0, f"{name} has not been verified yet")
-        if is_stale(
-            self.state_view, owner, verdict, self._now_ms, trust_digest(self._policy(owner))
-        ):
+        if is_stale(self.state_view, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
             return Coverage(
                 name,
                 0,
@@ -319,9 +270,7 @@ class AdmissionPolicy:
         unmet_requirements = set(policy.requirements) - set(verdict.fulfilled)
         if unmet_requirements or verdict.slsa_build_level < policy.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
-            return Coverage(
-                name, unverifiable, f"{name} is not VERIFIED under the supply policy of {domain}"
-            )
+            return Coverage(name, unverifiable, f"{name} is not VERIFIED under the supply policy of {domain}")
         if reason := unsigned_version_reason(self.index, owner, spec, verdict.fulfilled):
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(name, unverifiable, f"{name} is not VERIFIED: {reason}")

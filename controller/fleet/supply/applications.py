@@ -21,21 +21,14 @@ def find_application_blocker(actual: node_pb2.ActualState, name: str, updater: s
     """Returns why a node cannot add or remove a component, or an empty string if there is no known blocker."""
     if not actual.HasField("applications"):
         return ""
-    if any(
-        component.name == name and not component.is_application for component in actual.components
-    ):
+    if any(component.name == name and not component.is_application for component in actual.components):
         return f"{name} is declared in the node's local configuration file"
     if updater not in (*REMOVALS, *actual.applications.updaters):
         return f"updater {updater} is not allowed in the [applications] section of the node's configuration"
-    if updater not in REMOVALS and get_reported_updater(actual, name) not in (
-        "",
-        updater,
-        *REMOVALS,
-    ):
+    if updater not in REMOVALS and get_reported_updater(actual, name) not in ("", updater, *REMOVALS):
         return "the application was installed by a different updater; remove it first"
     other_application_count = sum(
-        other.is_application and other.name != name and other.updater != PURGED
-        for other in actual.components
+        other.is_application and other.name != name and other.updater != PURGED for other in actual.components
     )
     if other_application_count >= MAX_APPLICATIONS and updater not in REMOVALS:
         return f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an application first"
@@ -48,9 +41,7 @@ def last_update_reason(component: node_pb2.ComponentState) -> str:
 
 
 def compare_updater(
-    actual: node_pb2.ActualState,
-    component: node_pb2.ComponentState,
-    drift: drift_pb2.ComponentDrift,
+    actual: node_pb2.ActualState, component: node_pb2.ComponentState, drift: drift_pb2.ComponentDrift
 ) -> bool:
     """Compares a component's reported updater with `drift.desired`, and fills in `drift` if they differ.
 

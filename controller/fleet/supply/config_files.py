@@ -28,14 +28,10 @@ OTHER_LABELS: Final = "other_labels"
 def has_templates(configuration: Struct) -> bool:
     """Returns whether a configuration contains any file template."""
     files = configuration.fields.get(FILES_KEY)
-    return files is not None and any(
-        value.HasField("string_value") for value in files.struct_value.fields.values()
-    )
+    return files is not None and any(value.HasField("string_value") for value in files.struct_value.fields.values())
 
 
-def add_labels(
-    state_view: StateView, domain: str, subject: str, config: action_pb2.ResolvedConfig
-) -> None:
+def add_labels(state_view: StateView, domain: str, subject: str, config: action_pb2.ResolvedConfig) -> None:
     """Adds the node's labels to `config` if a template might need them.
 
     Any archive payload is assumed to contain templates, because its content is not inspected.
@@ -48,13 +44,9 @@ def add_labels(
         for resolved_component in config.components.values()
     ):
         actual = ACTUAL_STATE.read(state_view, domain, subject)
-        if actual is None or not any(
-            component.HasField("files") for component in actual.components
-        ):
+        if actual is None or not any(component.HasField("files") for component in actual.components):
             return
-    config.labels.values.update(
-        get_node_labels(domain, subject, NODE_SPEC.read(state_view, domain, subject))
-    )
+    config.labels.values.update(get_node_labels(domain, subject, NODE_SPEC.read(state_view, domain, subject)))
 
 
 def get_node_labels(domain: str, subject: str, spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
@@ -85,9 +77,7 @@ def file_drifts(
     actual: node_pb2.ActualState,
 ) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
     """Yields (component name, drift) for each component in `desired` whose rendered files in `actual` have drifted."""
-    labels = get_node_labels(
-        domain, subject, NODE_SPEC.read(supply_policy.state_view, domain, subject)
-    )
+    labels = get_node_labels(domain, subject, NODE_SPEC.read(supply_policy.state_view, domain, subject))
     for state in actual.components:
         if (spec := desired.components.get(state.name)) is not None:
             drift = compare_files(supply_policy, domain, spec, state, labels)
@@ -125,8 +115,6 @@ def compare_files(
     )
 
 
-def _release_has_templates(
-    supply_policy: AdmissionPolicy, domain: str, component: str, version: str
-) -> bool:
+def _release_has_templates(supply_policy: AdmissionPolicy, domain: str, component: str, version: str) -> bool:
     artifact = supply_policy.artifact(domain, version, component) if version else None
     return artifact is not None and artifact[1].has_templates

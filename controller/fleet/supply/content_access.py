@@ -19,11 +19,7 @@ from souverix.v1 import artifact_pb2, observation_pb2
 
 def get_referenced_blobs(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.BlobRef]:
     """Returns the blobs that an artifact references: its SBOMs and large signature envelopes."""
-    blobs = (
-        spec.sbom,
-        *(content.sbom for content in spec.platforms),
-        *(envelope.blob for envelope in spec.envelopes),
-    )
+    blobs = (spec.sbom, *(content.sbom for content in spec.platforms), *(envelope.blob for envelope in spec.envelopes))
     return [blob for blob in blobs if blob.digest]
 
 
@@ -38,11 +34,7 @@ def get_referenced_digests(spec: artifact_pb2.ArtifactSpec) -> set[str]:
 
 
 def can_access_content(
-    state: FederationState,
-    own_domain: str,
-    readers: Collection[str],
-    digest: str,
-    owners: Collection[str],
+    state: FederationState, own_domain: str, readers: Collection[str], digest: str, owners: Collection[str]
 ) -> bool:
     """Returns whether a caller may download content from this controller.
 
@@ -69,11 +61,7 @@ def _has_artifact_with_digest(state: FederationState, domain: str, digest: str) 
     for subject in state.iter_subjects(domain, "artifacts"):
         winner = state.winner(Key(domain, subject, ARTIFACT))
         # The digest appears literally in the event, so only events that contain it need decoding.
-        is_referenced = (
-            winner is not None
-            and needle in winner.raw
-            and digest in get_referenced_digests(winner.body())
-        )
+        is_referenced = winner is not None and needle in winner.raw and digest in get_referenced_digests(winner.body())
         if is_referenced and exists(state, domain, subject):
             return True
     return False

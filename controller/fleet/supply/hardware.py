@@ -49,9 +49,7 @@ def get_effective_hardware(
     return hardware
 
 
-def check_hardware(
-    spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory
-) -> supply_chain_pb2.HardwareCheck:
+def check_hardware(spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory) -> supply_chain_pb2.HardwareCheck:
     """Compares reported and expected hardware. Only a matching serial number confirms that the machine is the same."""
     check = supply_chain_pb2.HardwareCheck(state=supply_chain_pb2.HARDWARE_STATE_UNKNOWN)
     for field in REPORTED_FIELDS:

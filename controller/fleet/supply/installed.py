@@ -23,11 +23,7 @@ from souverix.v1.supply_chain_pb2 import (
 CORRUPT_DIGEST: Final = "damaged"
 
 #: Verdicts from worst to best. A node's verdict is the worst verdict among its components.
-WORST_FIRST: Final = (
-    COMPONENT_VERDICT_UNVERIFIED,
-    COMPONENT_VERDICT_UNKNOWN,
-    COMPONENT_VERDICT_VERIFIED,
-)
+WORST_FIRST: Final = (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN, COMPONENT_VERDICT_VERIFIED)
 
 #: With these health values, a component might be installed even though it reports no version.
 _INCONCLUSIVE_HEALTH: Final = (node_pb2.RUNTIME_HEALTH_UNKNOWN, node_pb2.RUNTIME_HEALTH_FAILED)
@@ -70,41 +66,27 @@ def to_installed_component(component: node_pb2.ComponentState) -> InstalledCompo
 
 def list_installed_components(actual: node_pb2.ActualState) -> tuple[InstalledComponent, ...]:
     """Returns the components in a report that are, or might be, installed."""
-    components = (
-        state
-        for state in actual.components
-        if state.version or state.health in _INCONCLUSIVE_HEALTH
-    )
+    components = (state for state in actual.components if state.version or state.health in _INCONCLUSIVE_HEALTH)
     return tuple(map(to_installed_component, components))
 
 
-def compare_content(
-    supply_policy: AdmissionPolicy, domain: str, installed: InstalledComponent
-) -> ContentComparison:
+def compare_content(supply_policy: AdmissionPolicy, domain: str, installed: InstalledComponent) -> ContentComparison:
     """Compares a component's measured digest with its version's release. Content for any platform is a match."""
     component, version, digest = installed
     if digest == CORRUPT_DIGEST:
         return ContentComparison(ContentMatch.OTHER, "the installed files are corrupt")
     artifact = supply_policy.artifact(domain, version, component, digest)
     if artifact is None:
-        return ContentComparison(
-            ContentMatch.NO_RELEASE, "no artifact is registered for the installed version"
-        )
+        return ContentComparison(ContentMatch.NO_RELEASE, "no artifact is registered for the installed version")
     coverage, spec, _ = artifact
     if not digest:
-        return ContentComparison(
-            ContentMatch.UNKNOWN, "the node does not report a digest for the component"
-        )
+        return ContentComparison(ContentMatch.UNKNOWN, "the node does not report a digest for the component")
     for content in release_contents(spec):
         if installed_digest(content) == digest:
             return ContentComparison(ContentMatch.SAME, content=content)
     if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE and not spec.platforms:
-        return ContentComparison(
-            ContentMatch.UNKNOWN, f"{coverage.artifact} has no image ID to compare against"
-        )
-    return ContentComparison(
-        ContentMatch.OTHER, f"the installed digest {digest} does not match {coverage.artifact}"
-    )
+        return ContentComparison(ContentMatch.UNKNOWN, f"{coverage.artifact} has no image ID to compare against")
+    return ContentComparison(ContentMatch.OTHER, f"the installed digest {digest} does not match {coverage.artifact}")
 
 
 def verify_component(
@@ -121,10 +103,7 @@ def verify_component(
     match, reason, _ = compare_content(supply_policy, domain, installed)
     if match is ContentMatch.SAME:
         return COMPONENT_VERDICT_VERIFIED, ""
-    return (
-        COMPONENT_VERDICT_UNVERIFIED if match is ContentMatch.OTHER else COMPONENT_VERDICT_UNKNOWN,
-        reason,
-    )
+    return (COMPONENT_VERDICT_UNVERIFIED if match is ContentMatch.OTHER else COMPONENT_VERDICT_UNKNOWN, reason)
 
 
 def has_content_mismatch(
@@ -135,9 +114,7 @@ def has_content_mismatch(
     `versions` maps component names to their expected versions.
     """
     measured_components = [
-        installed
-        for installed in map(to_installed_component, actual.components)
-        if installed.digest
+        installed for installed in map(to_installed_component, actual.components) if installed.digest
     ]
     if not measured_components:
         return False

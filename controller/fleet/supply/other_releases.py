@@ -11,17 +11,13 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 
 
-def find_delta_base_digests(
-    state: FederationState, reader_domains: Collection[str], digest: str
-) -> set[str]:
+def find_delta_base_digests(state: FederationState, reader_domains: Collection[str], digest: str) -> set[str]:
     """Returns the digests of the payloads that can serve as the base for a delta download of payload `digest`.
 
     Only artifacts in `reader_domains` and their ancestors are considered.
     """
     table = state.authority
-    domains = {
-        ancestor for reader in reader_domains for ancestor in table.get_path(reader) or (reader,)
-    }
+    domains = {ancestor for reader in reader_domains for ancestor in table.get_path(reader) or (reader,)}
     targets = {
         (component, platform)
         for component, platform, file_digest in _iter_artifact_files(state, domains, digest)
@@ -30,16 +26,12 @@ def find_delta_base_digests(
     return {
         file_digest
         for target_component in {component for component, _ in targets}
-        for component, platform, file_digest in _iter_artifact_files(
-            state, domains, target_component
-        )
+        for component, platform, file_digest in _iter_artifact_files(state, domains, target_component)
         if (component, platform) in targets and file_digest != digest
     }
 
 
-def _iter_artifact_files(
-    state: FederationState, domains: Collection[str], text: str
-) -> Iterator[tuple[str, str, str]]:
+def _iter_artifact_files(state: FederationState, domains: Collection[str], text: str) -> Iterator[tuple[str, str, str]]:
     """Yields (component, platform, digest) for each file of the artifacts whose encoded event contains `text`."""
     needle = text.encode()
     for domain in domains:

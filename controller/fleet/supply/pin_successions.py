@@ -25,9 +25,7 @@ def _merge_successions(events: tuple[bytes, ...]) -> tuple[PinSuccessions, bytes
     If there are too many, the ancestors' successions are kept, so that a subdomain cannot crowd them out.
     """
     policies = (event_pb2.Event.FromString(event).supply_policy for event in events)
-    documents = dict.fromkeys(
-        document for policy in policies for document in policy.pin_successions
-    )
+    documents = dict.fromkeys(document for policy in policies for document in policy.pin_successions)
     valid_documents = [document for document in documents if len(document) <= MAX_ENVELOPE_BYTES]
     successions = PinSuccessions(documents=valid_documents[:MAX_SUCCESSIONS])
     return successions, message_digest(successions)

@@ -44,9 +44,7 @@ def select_content(
     return max(candidates, key=lambda content: content.platform.hardware_model, default=None)
 
 
-def select_sbom(
-    spec: artifact_pb2.ArtifactSpec, content: release_pb2.PlatformContent
-) -> observation_pb2.BlobRef:
+def select_sbom(spec: artifact_pb2.ArtifactSpec, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
     """Returns the platform-specific SBOM, or else the release's SBOM. The digest is empty if there is neither."""
     return content.sbom if content.HasField("sbom") else spec.sbom
 

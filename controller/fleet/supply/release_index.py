@@ -38,9 +38,7 @@ class VersionClaim(NamedTuple):
 
     def __str__(self) -> str:
         """Returns a human-readable description."""
-        return (
-            f"version {self.version} of {self.component} is {self.digest} in domain {self.domain}"
-        )
+        return f"version {self.version} of {self.component} is {self.digest} in domain {self.domain}"
 
 
 class DeclaredArtifact(NamedTuple):
@@ -65,9 +63,7 @@ def claim_subject(component: str, version: str) -> str:
     return f"releases/{digest[:40]}"
 
 
-def matches_version(
-    release: artifact_pb2.ArtifactSpec | VersionClaim, version: str, component: str
-) -> bool:
+def matches_version(release: artifact_pb2.ArtifactSpec | VersionClaim, version: str, component: str) -> bool:
     """Returns whether a release matches a version written as "1.4.7" or "souverix-rempart-1.4.7".
 
     An empty `component` matches any component.
@@ -103,10 +99,7 @@ class ReleaseIndex:
             for claim in self._load_claims(owner).get(version, ()):
                 if matches_version(claim, version, component):
                     return claim
-            if any(
-                artifact.exists
-                for artifact in self._iter_matching_artifacts(owner, version, component)
-            ):
+            if any(artifact.exists for artifact in self._iter_matching_artifacts(owner, version, component)):
                 return None
         return None
 
@@ -114,9 +107,7 @@ class ReleaseIndex:
         """Returns whether a claim is recorded, even if another claim takes precedence."""
         return claim in self._load_claims(claim.domain).get(claim.version, ())
 
-    def declared_artifacts(
-        self, domain: str, version: str, component: str
-    ) -> Iterator[DeclaredArtifact]:
+    def declared_artifacts(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
         """Yields a version's artifacts from the root down to `domain`, including deleted artifacts."""
         for owner in self.path(domain):
             yield from self._iter_matching_artifacts(owner, version, component)
@@ -167,16 +158,10 @@ class ReleaseIndex:
         if claim is None:
             return ""
         for artifact in self.declared_artifacts(domain, version, component):
-            values = self._state_view.siblings(
-                Key(artifact.claim.domain, artifact.subject, ARTIFACT)
-            )
+            values = self._state_view.siblings(Key(artifact.claim.domain, artifact.subject, ARTIFACT))
             for value in values if artifact.exists else ():
-                other_claim = VersionClaim(
-                    artifact.claim.domain, *_decode_artifact_identity(value.raw)[1:]
-                )
-                if other_claim.digest != claim.digest and matches_version(
-                    other_claim, version, component
-                ):
+                other_claim = VersionClaim(artifact.claim.domain, *_decode_artifact_identity(value.raw)[1:])
+                if other_claim.digest != claim.digest and matches_version(other_claim, version, component):
                     return (
                         f"{claim}, but {artifact.name} declares {other_claim.digest}; delete that artifact or "
                         "resolve its conflict"
@@ -189,15 +174,10 @@ class ReleaseIndex:
         Both the artifact's digest and its file digests are compared. Returns an empty string if there is no such
         version.
         """
-        signable_digests = {
-            spec.digest,
-            *(content.digest for content in spec.platforms if not content.image_id),
-        }
+        signable_digests = {spec.digest, *(content.digest for content in spec.platforms if not content.image_id)}
         for owner in self.path(domain):
             candidate_claims = [
-                artifact.claim
-                for artifact in self.all_artifacts(owner)
-                if not self.is_claimed(artifact.claim)
+                artifact.claim for artifact in self.all_artifacts(owner) if not self.is_claimed(artifact.claim)
             ]
             for claim in (*candidate_claims, *self._load_claims(owner)[""]):
                 digests = (claim.digest, *self._content_digests.get(claim, ()))
@@ -205,9 +185,7 @@ class ReleaseIndex:
                     return "" if claim.version == spec.version else claim.version
         return ""
 
-    def _iter_matching_artifacts(
-        self, domain: str, version: str, component: str
-    ) -> Iterator[DeclaredArtifact]:
+    def _iter_matching_artifacts(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
         for artifact in self._load_artifacts(domain).get(version, ()):
             # Firmware only matches if the component is specified.
             is_eligible = component or artifact.kind != supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
@@ -221,10 +199,7 @@ class ReleaseIndex:
             for subject in list_subjects(self._state_view, domain, "artifacts"):
                 if (write := self._state_view.winner(Key(domain, subject, ARTIFACT))) is not None:
                     kind, *identity = _decode_artifact_identity(write.raw)
-                    claim, is_present = (
-                        VersionClaim(domain, *identity),
-                        exists(self._state_view, domain, subject),
-                    )
+                    claim, is_present = (VersionClaim(domain, *identity), exists(self._state_view, domain, subject))
                     artifact = DeclaredArtifact(claim, subject, write, kind, is_present)
                     for alias in _get_version_aliases(claim):
                         by_version.setdefault(alias, []).append(artifact)
@@ -237,10 +212,7 @@ class ReleaseIndex:
         """
         if domain not in self._claims:
             state = committed_state(self._state_view)
-            keys = (
-                Key(domain, subject, RELEASE_CLAIM)
-                for subject in state.iter_subjects(domain, "releases")
-            )
+            keys = (Key(domain, subject, RELEASE_CLAIM) for subject in state.iter_subjects(domain, "releases"))
             # A claim by the master-of-record takes precedence over a claim written on its behalf.
             ranked_claims = sorted(
                 (write.unconfirmed, state.effective_stamp(key, write), _decode_claim(write.raw))

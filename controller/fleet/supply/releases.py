@@ -7,11 +7,7 @@ import json
 from typing import Final, NamedTuple
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.platforms import (
-    build_platform_list,
-    installed_digest,
-    release_contents,
-)
+from controller.fleet.supply.platforms import build_platform_list, installed_digest, release_contents
 from controller.fleet.supply.release_index import DeclaredArtifact
 from federation.events.aspects import ARTIFACT_VERDICT
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
@@ -44,10 +40,7 @@ class NodeRelease(NamedTuple):
     def sbom(self) -> observation_pb2.BlobRef | None:
         """The platform-specific SBOM, or else the artifact's SBOM, or None."""
         sources = (self.content, self.spec)
-        return next(
-            (source.sbom for source in sources if source is not None and source.HasField("sbom")),
-            None,
-        )
+        return next((source.sbom for source in sources if source is not None and source.HasField("sbom")), None)
 
 
 def find_release_by_digest(
@@ -69,22 +62,14 @@ def find_release_by_digest(
         for owner in index.path(domain)
         for artifact in index.all_artifacts(owner)
         # The digest appears literally in the event, so only events that contain it need decoding.
-        if artifact.exists
-        and artifact.claim.component == component
-        and needle in artifact.write.raw
+        if artifact.exists and artifact.claim.component == component and needle in artifact.write.raw
         for content in release_contents(artifact.write.body())
         if installed_digest(content) == digest
     ]
-    return min(
-        matches,
-        key=lambda release: (release.spec.version != version, not release.is_verified),
-        default=None,
-    )
+    return min(matches, key=lambda release: (release.spec.version != version, not release.is_verified), default=None)
 
 
-def release_message(
-    supply_policy: AdmissionPolicy, domain: str, release: NodeRelease
-) -> release_pb2.Release:
+def release_message(supply_policy: AdmissionPolicy, domain: str, release: NodeRelease) -> release_pb2.Release:
     """Builds the `Release` message to send to a node in `domain`."""
     spec = release.spec
     if release.content is None:
@@ -99,9 +84,7 @@ def release_message(
     message.content.ClearField("sbom")
     copies = supply_policy.release_artifacts(domain, spec.version, spec.component)
     specs = [artifact.write.body() for artifact in copies]
-    message.irreversible_reason = next(
-        filter(None, (copy_spec.irreversible_reason for copy_spec in specs)), ""
-    )
+    message.irreversible_reason = next(filter(None, (copy_spec.irreversible_reason for copy_spec in specs)), "")
     documents = {document for copy_spec in specs for document in _signature_documents(copy_spec)}
     remaining_bytes = MAX_SIGNATURES_BYTES
     for document in sorted(documents, key=lambda signature: (len(signature), signature)):
@@ -119,10 +102,7 @@ def _signature_documents(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
 
 
 def build_node_release(
-    supply_policy: AdmissionPolicy,
-    domain: str,
-    artifact: DeclaredArtifact,
-    content: release_pb2.PlatformContent | None,
+    supply_policy: AdmissionPolicy, domain: str, artifact: DeclaredArtifact, content: release_pb2.PlatformContent | None
 ) -> NodeRelease:
     """Builds the `NodeRelease` for `artifact` as seen from `domain`, with `content` as the node's platform content."""
     owner, component, version, digest = artifact.claim

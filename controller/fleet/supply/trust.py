@@ -61,9 +61,7 @@ class Signer:
         """Returns whether the signer is trusted for a component at `now_ms`."""
         if self.expire_ms is not None and now_ms >= self.expire_ms:
             return False
-        return not self.components or any(
-            fnmatchcase(component, pattern) for pattern in self.components
-        )
+        return not self.components or any(fnmatchcase(component, pattern) for pattern in self.components)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +84,7 @@ def effective_policy(state_view: StateView, domain: str) -> artifact_pb2.SupplyP
 def get_policy_events_on_path(state_view: StateView, domain: str) -> tuple[bytes, ...]:
     """Returns the encoded supply policy events of a domain and its ancestors, from the root down."""
     path = committed_state(state_view).authority.get_path(domain) or (domain,)
-    winners = (
-        state_view.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
-    )
+    winners = (state_view.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path)
     return tuple(winner.raw for winner in winners if winner is not None)
 
 
@@ -99,21 +95,13 @@ def _merge_policies(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
     requirements = set(BASE_REQUIREMENTS)
     specs = [event_pb2.Event.FromString(event).supply_policy for event in events]
     if limiting_specs := list(filter(has_severity_limit, specs)):
-        merged_policy.allow_unknown_severity = all(
-            spec.allow_unknown_severity for spec in limiting_specs
-        )
-        merged_policy.allow_incomplete_scan = all(
-            spec.allow_incomplete_scan for spec in limiting_specs
-        )
+        merged_policy.allow_unknown_severity = all(spec.allow_unknown_severity for spec in limiting_specs)
+        merged_policy.allow_incomplete_scan = all(spec.allow_incomplete_scan for spec in limiting_specs)
     for spec in specs:
         merged_policy.enforcement = max(merged_policy.enforcement, spec.enforcement)
         requirements.update(spec.requirements)
-        merged_policy.min_slsa_build_level = max(
-            merged_policy.min_slsa_build_level, spec.min_slsa_build_level
-        )
-        if limits := [
-            policy.severity_limit for policy in (merged_policy, spec) if policy.severity_limit
-        ]:
+        merged_policy.min_slsa_build_level = max(merged_policy.min_slsa_build_level, spec.min_slsa_build_level)
+        if limits := [policy.severity_limit for policy in (merged_policy, spec) if policy.severity_limit]:
             merged_policy.severity_limit = min(limits)
         if not merged_policy.closed:
             merged_policy.signers.extend(spec.signers)
@@ -152,11 +140,7 @@ def load_supply_trust(state_view: StateView, domain: str) -> SupplyTrust:
         except BadAnchor:
             continue
     return SupplyTrust(
-        domain,
-        tuple(signers),
-        frozenset(policy.requirements),
-        policy.min_slsa_build_level,
-        trust_digest(policy),
+        domain, tuple(signers), frozenset(policy.requirements), policy.min_slsa_build_level, trust_digest(policy)
     )
 
 
@@ -174,9 +158,7 @@ def read_signer(signer_spec: artifact_pb2.TrustedSigner) -> Signer:
         raise BadAnchor(
             f"a signer can have at most {MAX_ANCHORS} keys or certificates; split them across several signers"
         )
-    expire_ms = (
-        signer_spec.expire_time.ToMilliseconds() if signer_spec.HasField("expire_time") else None
-    )
+    expire_ms = signer_spec.expire_time.ToMilliseconds() if signer_spec.HasField("expire_time") else None
     return Signer(
         signer_spec.name,
         keys,

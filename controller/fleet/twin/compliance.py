@@ -62,9 +62,7 @@ def find_field_sources(effective: EffectiveState, field: GovernedField) -> set[s
     return {contribution.source for contribution in (*values[-1:], *by_key.values())}
 
 
-def find_drift_sources(
-    effective: EffectiveState, differences: Iterable[DriftObject]
-) -> dict[str, set[str]]:
+def find_drift_sources(effective: EffectiveState, differences: Iterable[DriftObject]) -> dict[str, set[str]]:
     """Returns the names of the resources that set each drifting field, keyed by `DriftObject.field`."""
     cached_sources = cache(lambda field: find_field_sources(effective, field))
     by_key = cache(lambda field: contributions_by_key(effective.contributions.get(field, ())))
@@ -112,14 +110,10 @@ class ComplianceChecker:
         rules.update((f"{MEASURED_FIELD}.{name}", MEASURED_FIELD not in unknown) for name in limits)
         policies = tuple(sorted({policy.policy for policy in effective.policies}))
         checked_count = sum(rules.values())
-        if severities := [
-            severity for field, severity in severity_by_field.items() if rules.get(field)
-        ]:
+        if severities := [severity for field, severity in severity_by_field.items() if rules.get(field)]:
             state = drift_pb2.COMPLIANCE_STATE_VIOLATING
             return Compliance(state, policies, checked_count, len(severities), max(severities))
-        if checked_count < len(rules) or (
-            effective.desired.policy and not get_policy_to_follow(effective)
-        ):
+        if checked_count < len(rules) or (effective.desired.policy and not get_policy_to_follow(effective)):
             return Compliance(drift_pb2.COMPLIANCE_STATE_UNKNOWN, policies)
         if not rules:
             return Compliance(drift_pb2.COMPLIANCE_STATE_NO_RULES, policies)
@@ -149,16 +143,12 @@ class ComplianceChecker:
             if not all(source_is_policy):
                 by_key = contributions_by_key(effective.contributions[field]).items()
                 keys = {
-                    path: keys[path]
-                    for path, contribution in by_key
-                    if path in keys and is_policy(contribution.source)
+                    path: keys[path] for path, contribution in by_key if path in keys and is_policy(contribution.source)
                 }
             yield from ((f"{name}.{key}", is_known) for key in keys.values())
 
     def _document_paths(self, document: Struct) -> dict[Path, str]:
         digest = compute_configuration_hash(document)
         if digest not in self._names_by_hash:
-            self._names_by_hash[digest] = {
-                path: format_path(path) for path in flatten_document(document)
-            }
+            self._names_by_hash[digest] = {path: format_path(path) for path in flatten_document(document)}
         return self._names_by_hash[digest]

@@ -105,9 +105,7 @@ class ComponentComparison:
         if not state.version:
             self.unknown.append(field)
             return
-        difference = software_difference(
-            self._supply_policy, self._domain, version, to_installed_component(state)
-        )
+        difference = software_difference(self._supply_policy, self._domain, version, to_installed_component(state))
         if difference.is_content_unknown:
             self.unknown.append(GovernedField(DIGEST_FIELD, state.name))
         elif difference.severity:
@@ -120,9 +118,7 @@ class ComponentComparison:
             )
             self.differences.append(DriftObject(str(field), difference.actual, drift, field))
 
-    def _compare_configuration(
-        self, spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState
-    ) -> None:
+    def _compare_configuration(self, spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState) -> None:
         field = self._add_field(CONFIGURATION_FIELD, state)
         desired_hash = compute_configuration_hash(spec.configuration)
         if state.config_hash == desired_hash:
@@ -130,10 +126,7 @@ class ComponentComparison:
         # The agent omits documents if its report would be too large.
         if state.config_hash and not state.HasField("configuration"):
             drift = drift_pb2.ComponentDrift(
-                field=str(field),
-                desired=desired_hash,
-                actual=state.config_hash,
-                severity=MISMATCH_SEVERITY,
+                field=str(field), desired=desired_hash, actual=state.config_hash, severity=MISMATCH_SEVERITY
             )
             self.differences.append(DriftObject(drift.field, drift.actual, drift, field))
         elif state.version or state.HasField("configuration") or self._actual.stores_documents:

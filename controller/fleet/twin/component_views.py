@@ -27,9 +27,9 @@ def find_primary_component(
     refer to the same component.
     """
     reported_components = actual.components if actual is not None else ()
-    names = [
-        component.name for component in reported_components if component.updater not in REMOVALS
-    ] or [*declared_names]
+    names = [component.name for component in reported_components if component.updater not in REMOVALS] or [
+        *declared_names
+    ]
     if component_type in names:
         return component_type
     return names[0] if len(names) == 1 else ""
@@ -38,11 +38,7 @@ def find_primary_component(
 def to_component_versions(versions: Mapping[str, str], primary_name: str) -> ComponentVersions:
     """Converts a version mapping to sorted pairs, repeating the primary version under `PRIMARY_COMPONENT`."""
     pairs = sorted(item for item in versions.items() if item[0] != PRIMARY_COMPONENT)
-    return (
-        ((PRIMARY_COMPONENT, versions[primary_name]), *pairs)
-        if versions.get(primary_name)
-        else tuple(pairs)
-    )
+    return ((PRIMARY_COMPONENT, versions[primary_name]), *pairs) if versions.get(primary_name) else tuple(pairs)
 
 
 def get_component_version(versions: ComponentVersions, component: str = PRIMARY_COMPONENT) -> str:

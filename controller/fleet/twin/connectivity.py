@@ -8,13 +8,7 @@ from __future__ import annotations
 
 from controller.fleet.connectivity.schedule import get_node_schedule
 from controller.fleet.connectivity.table import LinkMeasurements
-from controller.fleet.state_view import (
-    StateView,
-    Winners,
-    optional_timestamp,
-    set_duration,
-    set_time,
-)
+from controller.fleet.state_view import StateView, Winners, optional_timestamp, set_duration, set_time
 from controller.fleet.twin.freshness import AirGap, Freshness
 from federation.events.aspects import LINK_STATE
 from federation.rules.authority import AuthorityTable
@@ -22,14 +16,8 @@ from federation.sync.replay import ReplayProgress
 from souverix.formatting import is_linked
 from souverix.v1 import connectivity_pb2, node_pb2
 
-_LINKED_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
-)
-_CATCHING_UP_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
-    connectivity_pb2.CONNECTIVITY_MODE_REPLAYING,
-)
+_LINKED_MODES = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
+_CATCHING_UP_MODES = (connectivity_pb2.CONNECTIVITY_MODE_RETURNING, connectivity_pb2.CONNECTIVITY_MODE_REPLAYING)
 
 #: A sentinel timestamp that means "now".
 PRESENT_MS = 2**62
@@ -64,9 +52,7 @@ def get_reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshn
     `node.connectivity` must already be populated. `report_ms` is the effective time of the node's last report.
     """
     connectivity = node.connectivity
-    link_field = next(
-        (name for name in ("link", "last_known") if connectivity.HasField(name)), None
-    )
+    link_field = next((name for name in ("link", "last_known") if connectivity.HasField(name)), None)
     link = getattr(connectivity, link_field) if link_field is not None else None
     return synced_ms(unchanged_until_ms(link, report_ms), node.domain, freshness)
 
@@ -126,9 +112,7 @@ def build_air_gap_message(air_gap: AirGap, table: AuthorityTable) -> connectivit
 
 def build_replay_message(progress: ReplayProgress, now_ms: int) -> connectivity_pb2.SyncReplay:
     """Builds the API message for a controller's replay."""
-    replay = connectivity_pb2.SyncReplay(
-        replayed_events=progress.replayed_events, total_events=progress.total_events
-    )
+    replay = connectivity_pb2.SyncReplay(replayed_events=progress.replayed_events, total_events=progress.total_events)
     if progress.remaining_ms is not None:
         set_time(replay.estimated_end_time, now_ms + progress.remaining_ms)
     return replay
@@ -153,17 +137,11 @@ def explain_unknown(connectivity: connectivity_pb2.Connectivity, domain: str) ->
     if not is_domain_unreachable and not connectivity.HasField("link"):
         return
     is_offline = not is_domain_unreachable and not is_linked(link)
-    leader_only_reason = (
-        f"only available from the leader of {domain}, because the value is not replicated"
-    )
+    leader_only_reason = f"only available from the leader of {domain}, because the value is not replicated"
     if not connectivity.HasField("last_seen_time") and not is_offline:
-        connectivity.unknown["last_seen_time"] = (
-            f"{leader_only_reason}; last_heartbeat_time may be much older"
-        )
+        connectivity.unknown["last_seen_time"] = f"{leader_only_reason}; last_heartbeat_time may be much older"
     if not connectivity.quality.HasField("rtt"):
-        reason = (
-            "not measured yet" if connectivity.HasField("last_seen_time") else leader_only_reason
-        )
+        reason = "not measured yet" if connectivity.HasField("last_seen_time") else leader_only_reason
         connectivity.unknown["quality.rtt"] = "the node is not connected" if is_offline else reason
     if is_domain_unreachable:
         reason = f"this controller does not have the current state of {domain}"
@@ -175,24 +153,12 @@ def explain_unknown(connectivity: connectivity_pb2.Connectivity, domain: str) ->
                 "a sync link on the route to the node is down, overdue or has no schedule"
             )
     elif is_offline:
-        connectivity.unknown["sync_debt.estimated_duration"] = (
-            "the backlog is unknown until the node reconnects"
-        )
+        connectivity.unknown["sync_debt.estimated_duration"] = "the backlog is unknown until the node reconnects"
         if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED:
-            reason = (
-                "is overdue"
-                if link.HasField("return_time")
-                else "has not announced when it will reconnect"
-            )
+            reason = "is overdue" if link.HasField("return_time") else "has not announced when it will reconnect"
             connectivity.unknown["return_eta"] = f"the node {reason}"
-    elif link.mode in _CATCHING_UP_MODES and not connectivity.sync_debt.HasField(
-        "estimated_duration"
-    ):
-        reason = (
-            "no report has arrived yet"
-            if connectivity.HasField("last_seen_time")
-            else leader_only_reason
-        )
+    elif link.mode in _CATCHING_UP_MODES and not connectivity.sync_debt.HasField("estimated_duration"):
+        reason = "no report has arrived yet" if connectivity.HasField("last_seen_time") else leader_only_reason
         connectivity.unknown["sync_debt.estimated_duration"] = reason
 
 
@@ -205,24 +171,12 @@ def fill_current_link(node: node_pb2.Node, freshness: Freshness) -> None:
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
         set_duration(connectivity.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
-        _fill_sync_debt(
-            connectivity,
-            connectivity.last_known,
-            None,
-            unreachable_since_ms,
-            freshness,
-            is_known=False,
-        )
+        _fill_sync_debt(connectivity, connectivity.last_known, None, unreachable_since_ms, freshness, is_known=False)
         return
     if measurements is not None and measurements.linked and measurements.rtt_s is not None:
         connectivity.quality.rtt.FromMicroseconds(int(measurements.rtt_s * 1_000_000))
     _fill_sync_debt(
-        connectivity,
-        connectivity.link,
-        measurements,
-        freshness.as_of_ms(node.domain),
-        freshness,
-        is_known=True,
+        connectivity, connectivity.link, measurements, freshness.as_of_ms(node.domain), freshness, is_known=True
     )
 
 

@@ -45,9 +45,7 @@ DOMAIN_ASPECTS = (*ETAG_ASPECTS, AUTHORITY)
 
 def compute_domain_etag(state_view: StateView, domain: str) -> str:
     """Returns a domain's etag, which changes whenever its spec or existence is written."""
-    return compute_resource_etag(
-        state_view, get_siblings_by_key(state_view, domain, f"domains/{domain}", ETAG_ASPECTS)
-    )
+    return compute_resource_etag(state_view, get_siblings_by_key(state_view, domain, f"domains/{domain}", ETAG_ASPECTS))
 
 
 def compute_authority_etag(state_view: StateView, domain: str) -> str:
@@ -85,8 +83,7 @@ def check_domain(state_view: StateView, domain: str) -> None:
     """Raises `NotFound` if the domain is deleted, retired or unknown to this controller."""
     if is_retired(state_view, domain):
         raise NotFound(
-            f"domain {domain} is retired; only its audit log and historical state can be read",
-            domain=domain,
+            f"domain {domain} is retired; only its audit log and historical state can be read", domain=domain
         )
     if not is_known_domain(state_view, domain):
         raise NotFound(
@@ -96,9 +93,7 @@ def check_domain(state_view: StateView, domain: str) -> None:
         )
 
 
-def nodes_in(
-    state_view: StateView, domain: str, subjects: Iterable[str] | None = None
-) -> Iterator[LocatedNode]:
+def nodes_in(state_view: StateView, domain: str, subjects: Iterable[str] | None = None) -> Iterator[LocatedNode]:
     """Yields the nodes directly in a domain, excluding subdomains, in no particular order.
 
     If `subjects` is given, only those nodes are considered. When reading committed state, evicted nodes are loaded

@@ -26,37 +26,16 @@ from controller.fleet.configuration_drift import (
     difference_message,
     merge_drift_rules,
 )
-from controller.fleet.desired.change_rules import (
-    ConstraintLevel,
-    can_delay_changes,
-    get_inherited_constraints,
-)
-from controller.fleet.desired.effective import (
-    EffectiveState,
-    PolicyAtRevision,
-    get_policy_to_follow,
-)
-from controller.fleet.drift_waivers import (
-    MEASURED_FIELD,
-    POLICY_FIELD,
-    Waivers,
-)
+from controller.fleet.desired.change_rules import ConstraintLevel, can_delay_changes, get_inherited_constraints
+from controller.fleet.desired.effective import EffectiveState, PolicyAtRevision, get_policy_to_follow
+from controller.fleet.drift_waivers import MEASURED_FIELD, POLICY_FIELD, Waivers
 from controller.fleet.held_reports import find_latest_report
-from controller.fleet.state_view import (
-    StateView,
-    get_effective_ms,
-    set_duration,
-    set_time,
-    timestamp,
-)
+from controller.fleet.state_view import StateView, get_effective_ms, set_duration, set_time, timestamp
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import FILES_FIELD, get_node_labels
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
-from controller.fleet.twin.component_views import (
-    ComponentVersions,
-    target_versions,
-)
+from controller.fleet.twin.component_views import ComponentVersions, target_versions
 from controller.fleet.twin.hops import is_behind_air_gap
 from controller.fleet.twin.node import LocatedNode
 from controller.fleet.twin.value_limits import (
@@ -180,14 +159,8 @@ class NodeDrift:
             config.details.extend(difference_message(*pair) for pair in differences[:MAX_DETAILS])
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
-        policy_drifts = [
-            entry.detail
-            for entry in self.objects
-            if isinstance(entry.detail, drift_pb2.PolicyDrift)
-        ]
-        value_drifts = [
-            entry.detail for entry in self.objects if isinstance(entry.detail, drift_pb2.ValueDrift)
-        ]
+        policy_drifts = [entry.detail for entry in self.objects if isinstance(entry.detail, drift_pb2.PolicyDrift)]
+        value_drifts = [entry.detail for entry in self.objects if isinstance(entry.detail, drift_pb2.ValueDrift)]
         if policy_drifts or self.compliance.violations:
             policy = drift.policy_drift
             policy.CopyFrom(policy_drifts[0] if policy_drifts else self.policy)
@@ -228,19 +201,12 @@ class DriftAnalyzer:
 
     def compute_drift(self, located_node: LocatedNode) -> NodeDrift:
         """Computes a node's drift."""
-        state_view, domain, subject = (
-            self._state_view,
-            located_node.placement.domain,
-            located_node.subject,
-        )
+        state_view, domain, subject = (self._state_view, located_node.placement.domain, located_node.subject)
         node = self.assignments(domain).read_node(subject)
         desired, rendered, actual = node.desired, node.rendered, node.report.actual
         spec = NODE_SPEC.read(state_view, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
-        report, rules = (
-            find_latest_report(state_view, domain, subject),
-            _comparison_rules(desired.policies),
-        )
+        report, rules = (find_latest_report(state_view, domain, subject), _comparison_rules(desired.policies))
         compare = partial(
             ComponentComparison,
             actual=actual,
@@ -255,17 +221,12 @@ class DriftAnalyzer:
         differences = components.differences + _compare_policy(policy, actual)
         if differences and (rendered.guarded or node.outdated_policies()):
             assigned_differences = compare(rendered.components).differences
-            assigned_differences += _compare_policy(
-                self._build_policy_to_follow(node.effective, actual), actual
-            )
+            assigned_differences += _compare_policy(self._build_policy_to_follow(node.effective, actual), actual)
             assigned_fields = {item.field for item in assigned_differences}
-            differences = [
-                item._replace(is_assigned=item.field in assigned_fields) for item in differences
-            ]
+            differences = [item._replace(is_assigned=item.field in assigned_fields) for item in differences]
         undelivered_fields = self._find_undelivered_fields(node, differences)
         differences = [
-            item._replace(is_assigned=False) if item.field in undelivered_fields else item
-            for item in differences
+            item._replace(is_assigned=False) if item.field in undelivered_fields else item for item in differences
         ]
 
         unknown = [*map(str, components.unknown)]
@@ -307,15 +268,10 @@ class DriftAnalyzer:
             undelivered_fields,
         )
 
-    def _find_undelivered_fields(
-        self, node: AssignedNode, differences: Sequence[DriftObject]
-    ) -> set[str]:
+    def _find_undelivered_fields(self, node: AssignedNode, differences: Sequence[DriftObject]) -> set[str]:
         """Returns the fields that differ only because a node whose changes can be delayed has not received an edit."""
         if not differences or not can_delay_changes(
-            [
-                *self._get_constraints(node.domain),
-                ConstraintLevel(node.subject, node.desired.desired.constraints),
-            ],
+            [*self._get_constraints(node.domain), ConstraintLevel(node.subject, node.desired.desired.constraints)],
             has_groups=bool(self._find_group_rule(node.domain)),
             is_air_gapped=self._is_behind_air_gap(node.domain),
         ):
@@ -360,14 +316,10 @@ class DriftAnalyzer:
             violations.append(DriftObject(f"{MEASURED_FIELD}.{name}", value, drift))
         return violations, next_violation_ms
 
-    def _build_policy_to_follow(
-        self, effective: EffectiveState, actual: node_pb2.ActualState
-    ) -> drift_pb2.PolicyDrift:
+    def _build_policy_to_follow(self, effective: EffectiveState, actual: node_pb2.ActualState) -> drift_pb2.PolicyDrift:
         """Builds a `PolicyDrift` message with the node's expected policy and its reported policy."""
         nearest_policy = get_policy_to_follow(effective)
-        drift = drift_pb2.PolicyDrift(
-            actual_version=actual.policy_version, actual_policy=actual.policy
-        )
+        drift = drift_pb2.PolicyDrift(actual_version=actual.policy_version, actual_policy=actual.policy)
         if nearest_policy is not None:
             drift.policy = nearest_policy.policy
             drift.policy_version = nearest_policy.spec.version
@@ -390,38 +342,26 @@ def _violations(
     compliant.
     """
     due_differences = [
-        item
-        for item in differences
-        if item.is_assigned or item.governed.component in withheld_components
+        item for item in differences if item.is_assigned or item.governed.component in withheld_components
     ]
     if len(due_differences) == len(differences):
         return differences
-    pending_revisions = (
-        node.assignments.staged[policy].current for policy in node.outdated_policies()
-    )
-    is_overdue = any(
-        revision and (revision.is_stable or revision.is_aborted) for revision in pending_revisions
-    )
+    pending_revisions = (node.assignments.staged[policy].current for policy in node.outdated_policies())
+    is_overdue = any(revision and (revision.is_stable or revision.is_aborted) for revision in pending_revisions)
     return differences if is_overdue else due_differences
 
 
-def _find_highest_severity(
-    severities: Iterable[drift_pb2.DriftSeverity],
-) -> drift_pb2.DriftSeverity:
+def _find_highest_severity(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:
     return max(severities, default=drift_pb2.DRIFT_SEVERITY_UNSPECIFIED)
 
 
 def _comparison_rules(policies: Sequence[PolicyAtRevision]) -> ComparisonRules:
     return merge_drift_rules(
-        (policy.spec.drift_rules, policy.spec.enforced)
-        for policy in policies
-        if policy.spec.HasField("drift_rules")
+        (policy.spec.drift_rules, policy.spec.enforced) for policy in policies if policy.spec.HasField("drift_rules")
     )
 
 
-def _compare_policy(
-    policy: drift_pb2.PolicyDrift, actual: node_pb2.ActualState
-) -> list[DriftObject]:
+def _compare_policy(policy: drift_pb2.PolicyDrift, actual: node_pb2.ActualState) -> list[DriftObject]:
     """Returns the difference between the desired and reported policy, as a list of at most one item.
 
     A policy name or version that the node does not report is not treated as a difference.
@@ -439,9 +379,7 @@ def _compare_policy(
     return [DriftObject(POLICY_FIELD, actual_value, drift)]
 
 
-def _waived_message(
-    difference: DriftObject, waiver: drift_pb2.DriftWaiver
-) -> drift_pb2.WaivedDrift:
+def _waived_message(difference: DriftObject, waiver: drift_pb2.DriftWaiver) -> drift_pb2.WaivedDrift:
     if isinstance(difference.detail, drift_pb2.VersionDrift):
         return drift_pb2.WaivedDrift(waiver=waiver, version=difference.detail)
     if isinstance(difference.detail, drift_pb2.PolicyDrift):
@@ -451,6 +389,5 @@ def _waived_message(
     if isinstance(difference.detail, drift_pb2.ComponentDrift):
         return drift_pb2.WaivedDrift(waiver=waiver, component=difference.detail)
     return drift_pb2.WaivedDrift(
-        waiver=waiver,
-        configuration=difference_message(difference.governed.component, difference.detail),
+        waiver=waiver, configuration=difference_message(difference.governed.component, difference.detail)
     )

@@ -37,16 +37,10 @@ def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
     for component, message in sorted(drift.guarded.items()):
         fields = [item.field for item in unassigned_drift if item.governed.component == component]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_GUARDED, message=message, fields=fields)
-    unassigned_drift = [
-        item for item in unassigned_drift if item.governed.component not in drift.guarded
-    ]
-    if fields := [
-        item.field for item in unassigned_drift if item.field in drift.undelivered_fields
-    ]:
+    unassigned_drift = [item for item in unassigned_drift if item.governed.component not in drift.guarded]
+    if fields := [item.field for item in unassigned_drift if item.field in drift.undelivered_fields]:
         yield _explain_undelivered(node, fields, drift.now_ms)
-        unassigned_drift = [
-            item for item in unassigned_drift if item.field not in drift.undelivered_fields
-        ]
+        unassigned_drift = [item for item in unassigned_drift if item.field not in drift.undelivered_fields]
     lagging_policies = set(node.outdated_policies())
     causes = _find_delay_causes(node, unassigned_drift, lagging_policies)
     for policy, history in node.assignments.staged.items():
@@ -86,13 +80,10 @@ def _find_delay_causes(
     for difference in unassigned_drift:
         if isinstance(difference.detail, FieldDifference) and difference.detail.desired is None:
             desired_sources[difference.field] = (
-                assigned_sources[difference.field] & lagging_policies
-                or desired_sources[difference.field]
+                assigned_sources[difference.field] & lagging_policies or desired_sources[difference.field]
             )
     return {
-        name: desired_sources[name] & lagging_policies
-        or assigned_sources[name] & lagging_policies
-        or lagging_policies
+        name: desired_sources[name] & lagging_policies or assigned_sources[name] & lagging_policies or lagging_policies
         for name in desired_sources
     }
 
@@ -115,9 +106,7 @@ def _explain_policy_lag(
         if restrictions.has_exception:
             verdict = check_levels(levels, now_ms)
         else:
-            verdict = check_change_allowed(
-                state_view, domain, node.subject, node.desired, now_ms, levels
-            )
+            verdict = check_change_allowed(state_view, domain, node.subject, node.desired, now_ms, levels)
         blocker = "; ".join(verdict.reasons)
     if blocker:
         return drift_pb2.DELAY_REASON_BLOCKED, f"is blocked: {blocker}"
@@ -136,8 +125,6 @@ def _iter_approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
             yield _build_delay(drift_pb2.DELAY_REASON_APPROVAL, policy, latest, "awaits approval")
 
 
-def _build_delay(
-    reason: drift_pb2.DelayReason, policy: str, revision: Revision, text: str
-) -> DriftDelay:
+def _build_delay(reason: drift_pb2.DelayReason, policy: str, revision: Revision, text: str) -> DriftDelay:
     message = f"revision {revision.id} of {revision.owner}/{revision.policy} {text}"
     return DriftDelay(reason=reason, policy=policy, revision=revision.id, message=message)

@@ -58,9 +58,7 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
         for descriptor, entries in new.ListFields():
             if _is_map_of_messages(descriptor):
                 for key, entry in getattr(old, descriptor.name).items():
-                    updated_entry = (
-                        apply_update_mask(mask, entry, entries[key]) if key in entries else entry
-                    )
+                    updated_entry = apply_update_mask(mask, entry, entries[key]) if key in entries else entry
                     getattr(merged, descriptor.name)[key].CopyFrom(updated_entry)
         return merged
     if "*" in mask.paths:
@@ -71,9 +69,7 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
 
 def _is_map_of_messages(field: Any) -> bool:
     entry = field.message_type
-    return bool(
-        entry and entry.GetOptions().map_entry and entry.fields_by_name["value"].message_type
-    )
+    return bool(entry and entry.GetOptions().map_entry and entry.fields_by_name["value"].message_type)
 
 
 def split_update_mask(request: Any, resource: Message, *fields: str) -> dict[str, FieldMask]:
@@ -88,8 +84,7 @@ def split_update_mask(request: Any, resource: Message, *fields: str) -> dict[str
         first_segment, dot, subpath = path.partition(".")
         if path != "*" and first_segment not in fields:
             raise InvalidWrite(
-                f"update_mask path {path[:80]!r} cannot be changed; paths must start with "
-                f"{' or '.join(fields)}",
+                f"update_mask path {path[:80]!r} cannot be changed; paths must start with {' or '.join(fields)}",
                 field="update_mask",
             )
         for field in fields if path == "*" else (first_segment,):
@@ -97,8 +92,7 @@ def split_update_mask(request: Any, resource: Message, *fields: str) -> dict[str
     masks = masks or {field: FieldMask() for field in fields if resource.HasField(field)}
     if not masks:
         raise InvalidWrite(
-            f"{' or '.join(fields)} is required: set the fields to change, or list the fields to "
-            "clear in update_mask",
+            f"{' or '.join(fields)} is required: set the fields to change, or list the fields to clear in update_mask",
             field=fields[0],
         )
     return masks
@@ -113,7 +107,6 @@ def _check_path(path: str, message: type[Message], mask: str) -> None:
         if field is None:
             field_names = ", ".join(descriptor.fields_by_name) if descriptor is not None else "none"
             raise InvalidField(
-                mask,
-                f"contains unknown field {path[:80]!r}; the fields of {parent_name} are: {field_names}",
+                mask, f"contains unknown field {path[:80]!r}; the fields of {parent_name} are: {field_names}"
             )
         descriptor, parent_name = None if field.is_repeated else field.message_type, name

@@ -72,9 +72,7 @@ def parse_resource_id(name: str, collection: str, field: str = "name") -> str:
     """Extracts the ID from a resource name such as "nodes/{id}". Raises `InvalidWrite` if the name is malformed."""
     kind, _, resource_id = name.partition("/")
     if kind != collection or not is_valid_id(resource_id):
-        raise _build_invalid_field(
-            field, f'{name[:160]!r} is not of the form "{collection}/{{id}}"'
-        )
+        raise _build_invalid_field(field, f'{name[:160]!r} is not of the form "{collection}/{{id}}"')
     return resource_id
 
 
@@ -107,21 +105,15 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
             _check_quarantine_after(getattr(rules, name), f"spec.quarantine.{name}")
     _check_constraints(spec.constraints, "spec")
     if len(spec.freezes) > MAX_FREEZES:
-        raise _build_invalid_field(
-            "spec.freezes", f"has more than {MAX_FREEZES} freezes; remove past freezes"
-        )
+        raise _build_invalid_field("spec.freezes", f"has more than {MAX_FREEZES} freezes; remove past freezes")
     for index, freeze in enumerate(spec.freezes):
         _check_freeze(freeze, f"spec.freezes[{index}]")
     _check_child_limits(spec)
     groups = spec.redundancy_groups
     if len(groups.label.encode()) > MAX_WORD_BYTES:
-        raise _build_invalid_field(
-            "spec.redundancy_groups.label", f"is longer than {MAX_WORD_BYTES} bytes"
-        )
+        raise _build_invalid_field("spec.redundancy_groups.label", f"is longer than {MAX_WORD_BYTES} bytes")
     if groups.max_unavailable and not groups.label:
-        raise _build_invalid_field(
-            "spec.redundancy_groups.label", "is required if max_unavailable is set"
-        )
+        raise _build_invalid_field("spec.redundancy_groups.label", "is required if max_unavailable is set")
 
 
 def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:
@@ -133,9 +125,7 @@ def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:
         if limit.domain:
             check_id(limit.domain, f"{field}.domain")
         if limit.domain in seen_domains:
-            raise _build_invalid_field(
-                f"{field}.domain", f"duplicates the limit for {limit.domain or 'every child'}"
-            )
+            raise _build_invalid_field(f"{field}.domain", f"duplicates the limit for {limit.domain or 'every child'}")
         seen_domains.add(limit.domain)
 
 
@@ -187,9 +177,7 @@ def check_components(components: Mapping[str, node_pb2.ComponentSpec], field: st
     for name, spec in components.items():
         if not _COMPONENT_NAME.fullmatch(name):
             rule = "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
-            raise _build_invalid_field(
-                field, f"contains invalid component name {name[:80]!r}: expected {rule}"
-            )
+            raise _build_invalid_field(field, f"contains invalid component name {name[:80]!r}: expected {rule}")
         if not (spec.target_version or spec.updater or spec.HasField("configuration")):
             detail = "is empty: set target_version, configuration or updater, or omit the component"
             raise _build_invalid_field(f"{field}.{name}", detail)
@@ -206,8 +194,7 @@ def _check_drift_rules(rules: drift_pb2.DriftRules) -> None:
     for field, severity in rules.severities.items():
         if severity == drift_pb2.DRIFT_SEVERITY_UNSPECIFIED or severity not in valid_severities:
             raise InvalidWrite(
-                f"spec.drift_rules.severities[{field[:80]}] is not a valid severity; omit the entry "
-                "to use the default",
+                f"spec.drift_rules.severities[{field[:80]}] is not a valid severity; omit the entry to use the default",
                 field="spec.drift_rules.severities",
             )
 
@@ -217,8 +204,7 @@ def _check_constraints(constraints: node_pb2.Constraints, field: str) -> None:
     if window and parse_windows(window) is None:
         raise _build_invalid_field(
             f"{field}.constraints.maintenance_window",
-            f'{window[:80]!r} is invalid; use a format such as "Sun 02:00-04:00, Mon-Fri 01:00-05:00 '
-            'Europe/Berlin"',
+            f'{window[:80]!r} is invalid; use a format such as "Sun 02:00-04:00, Mon-Fri 01:00-05:00 Europe/Berlin"',
         )
     battery = constraints.min_battery_pct
     if battery > 100:
@@ -232,9 +218,7 @@ def check_size(value: Message, field: str) -> None:
     if size > MAX_VALUE_BYTES:
         limit_text = f"limit {MAX_VALUE_BYTES}"
         raise _build_invalid_field(
-            field,
-            f"is too large ({size} bytes, {limit_text}); store large data separately and reference it "
-            "by digest",
+            field, f"is too large ({size} bytes, {limit_text}); store large data separately and reference it by digest"
         )
 
 
@@ -245,21 +229,16 @@ def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
         set_fields = [name for name in (f"{end}_node", f"{end}_domain") if getattr(spec, name)]
         if len(set_fields) != 1:
             raise InvalidWrite(
-                f"exactly one of spec.{end}_node and spec.{end}_domain must be set",
-                field=f"spec.{end}_node",
+                f"exactly one of spec.{end}_node and spec.{end}_domain must be set", field=f"spec.{end}_node"
             )
         check_id(getattr(spec, set_fields[0]), f"spec.{set_fields[0]}")
     if (spec.from_node, spec.from_domain) == (spec.to_node, spec.to_domain):
-        raise InvalidWrite(
-            "the source and target of a relationship must be different", field="spec"
-        )
+        raise InvalidWrite("the source and target of a relationship must be different", field="spec")
     if not graph_pb2.EDGE_TYPE_SIGNALING <= spec.type <= graph_pb2.EDGE_TYPE_MEMBER:
         type_names = ", ".join(graph_pb2.EdgeType.keys()[1 : graph_pb2.EDGE_TYPE_MEMBER + 1])
         raise _build_invalid_field("spec.type", f"must be one of {type_names}")
     if spec.type == graph_pb2.EDGE_TYPE_MEMBER and not spec.to_domain:
-        raise InvalidWrite(
-            "the target of a MEMBER relationship must be a domain", field="spec.to_domain"
-        )
+        raise InvalidWrite("the target of a MEMBER relationship must be a domain", field="spec.to_domain")
     check_text(spec.description, "spec.description")
     _check_tags(spec.tags, "spec")
 
@@ -280,9 +259,7 @@ def check_labels(labels: Mapping[str, str], field: str) -> None:
         raise _build_invalid_field(field, f"has more than {MAX_LABELS} labels")
     for name, value in labels.items():
         if not name or len(name.encode()) > MAX_WORD_BYTES:
-            raise _build_invalid_field(
-                field, f"has a name that is empty or longer than {MAX_WORD_BYTES} bytes"
-            )
+            raise _build_invalid_field(field, f"has a name that is empty or longer than {MAX_WORD_BYTES} bytes")
         if len(value.encode()) > MAX_LABEL_VALUE_BYTES:
             detail = f"{field}[{name}] is longer than {MAX_LABEL_VALUE_BYTES} bytes"
             raise InvalidWrite(detail, field=field)

@@ -234,10 +234,7 @@ class Freshness:
 
     def awaits_limit_ack(self, domain: str) -> bool:
         """Returns whether a domain's controller is reachable, but has not acknowledged the domain's value limits."""
-        return (
-            self._limit_acks.is_awaited(domain, self._state.controller)
-            and self.unreachable_since_ms(domain) is None
-        )
+        return self._limit_acks.is_awaited(domain, self._state.controller) and self.unreachable_since_ms(domain) is None
 
     def unacknowledged_domains(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains in `domains` for which `awaits_limit_ack` is true."""
@@ -314,13 +311,10 @@ class Freshness:
             return not air_gap.is_overdue
         hops = self._hops_to(domain)
         down_hops = [
-            hop
-            for position, hop in enumerate(hops, 1)
-            if self.get_link_down_since_ms(hop, hops[position:]) is not None
+            hop for position, hop in enumerate(hops, 1) if self.get_link_down_since_ms(hop, hops[position:]) is not None
         ]
         return bool(down_hops) and not any(
-            is_continuous_link(self._state.authority, hop)
-            or recorded_link(self._state, hop).reason == SYNC_OVERDUE
+            is_continuous_link(self._state.authority, hop) or recorded_link(self._state, hop).reason == SYNC_OVERDUE
             for hop in down_hops
         )
 
@@ -364,9 +358,7 @@ class Freshness:
                 and self.unreachable_since_ms(domain) is not None
                 and not self.explain_stall(domain)
             )
-            self._schedules[domain] = (
-                self._route_schedules(self._hops_to(domain)) if is_closed else ()
-            )
+            self._schedules[domain] = self._route_schedules(self._hops_to(domain)) if is_closed else ()
         return self._schedules[domain]
 
     def next_sync_ms(self, domain: str) -> int | None:
@@ -429,9 +421,7 @@ class Freshness:
             return max(since_ms, self._get_last_report_ms(controller))
         return max(since_ms, self._get_last_write_ms(controller))
 
-    def _get_observed_down_since_ms(
-        self, live_view: LiveView, hop: Hop, report_delay_s: float
-    ) -> int | None:
+    def _get_observed_down_since_ms(self, live_view: LiveView, hop: Hop, report_delay_s: float) -> int | None:
         """Returns when one of this replica's own links was last in sync, or None if it is in sync now."""
         in_sync_since_s = live_view.reach.in_sync_since_s(hop.far)
         if in_sync_since_s is not None and live_view.now_s - in_sync_since_s >= report_delay_s:
@@ -572,9 +562,7 @@ class Freshness:
     def _blocked_reporters(self) -> set[tuple[str, str]]:
         """(domain, writer) for each stream of node reports that has received events which are not applied."""
         return {
-            (stream.domain, stream.origin.controller)
-            for stream in self._state.blocked
-            if stream.lane is Lane.STATE
+            (stream.domain, stream.origin.controller) for stream in self._state.blocked if stream.lane is Lane.STATE
         }
 
     def _route_schedules(self, hops: Sequence[Hop]) -> Sequence[Schedule]:
@@ -594,18 +582,14 @@ class Freshness:
         is_own = hop.near == self._state.controller
         return is_own and live_view is not None and not live_view.reach.link_up(hop.far)
 
-    def _get_known_until_ms(
-        self, live_view: LiveView, controller: str, report_delay_s: float
-    ) -> int:
+    def _get_known_until_ms(self, live_view: LiveView, controller: str, report_delay_s: float) -> int:
         """Returns the time up to which the next hop towards a controller has delivered all events, or 0 if it never
         has.
         """
         key = controller, report_delay_s
         if key not in self._known_until_ms:
             known_s = live_view.reach.known_until_s(controller, report_delay_s)
-            self._known_until_ms[key] = (
-                0 if known_s is None else min(self.wall_ms(known_s), self.known_ms)
-            )
+            self._known_until_ms[key] = 0 if known_s is None else min(self.wall_ms(known_s), self.known_ms)
         return self._known_until_ms[key]
 
     def _get_synced_ms(self, domain: str) -> int:
@@ -613,9 +597,7 @@ class Freshness:
         hops = self._routes[domain].hops
         if self._live_view is None or self._historical_state is not None or not hops:
             return 0
-        return self._get_known_until_ms(
-            self._live_view, hops[0].far, self._report_delay_s(len(hops) - 1)
-        )
+        return self._get_known_until_ms(self._live_view, hops[0].far, self._report_delay_s(len(hops) - 1))
 
     def _report_delay_s(self, hop_count: int) -> float:
         """Returns how long it can take to learn that a link `hop_count` hops further along the route has failed."""
@@ -652,8 +634,7 @@ class Freshness:
         return [
             domain
             for domain in domains
-            if domain not in local_domains
-            and not (domain in retired and is_retired(state_view, domain))
+            if domain not in local_domains and not (domain in retired and is_retired(state_view, domain))
         ]
 
     def _serving_controller(self, domain: str) -> str:

@@ -57,8 +57,7 @@ class Histories:
             if key.aspect == LOCAL_EVENT and not is_installation(write.body()):
                 continue
             if write.event().HasField("moved_from") and any(
-                transitions.aspect == key.aspect
-                for _, transitions in self._iter_transitions(key.subject)
+                transitions.aspect == key.aspect for _, transitions in self._iter_transitions(key.subject)
             ):
                 continue
             transitions = self._unsaved.setdefault((key.domain, key.subject), [])

@@ -9,18 +9,8 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from controller.fleet.connectivity.schedule import (
-    DEFAULT_MANUAL_FREQUENCY_S,
-    OVERDUE_INTERVALS,
-    Schedule,
-)
-from controller.fleet.state_view import (
-    StateView,
-    arrived_ms,
-    committed_state,
-    get_authority_table,
-    get_effective_ms,
-)
+from controller.fleet.connectivity.schedule import DEFAULT_MANUAL_FREQUENCY_S, OVERDUE_INTERVALS, Schedule
+from controller.fleet.state_view import StateView, arrived_ms, committed_state, get_authority_table, get_effective_ms
 from federation.events.aspects import CHILD_VERIFICATION, PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
@@ -43,9 +33,7 @@ class Hop(NamedTuple):
 def get_controller_chain(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
     """Returns (domain, controller) for each domain from the root down to `domain` that has its own controller."""
     records = map(table.get_record, table.get_path(domain) or ())
-    return [
-        (record.domain, record.controller) for record in records if record and record.controller
-    ]
+    return [(record.domain, record.controller) for record in records if record and record.controller]
 
 
 def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Hop]:
@@ -53,10 +41,7 @@ def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Ho
 
     The list is empty if the domains share a controller or the route is unknown.
     """
-    own_chain, target_chain = (
-        get_controller_chain(table, own_domain),
-        get_controller_chain(table, domain),
-    )
+    own_chain, target_chain = (get_controller_chain(table, own_domain), get_controller_chain(table, domain))
     common_length = 0
     for own_entry, target_entry in zip(own_chain, target_chain, strict=False):
         if own_entry != target_entry:
@@ -142,9 +127,7 @@ def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
     return Schedule.from_record(link.last_heard_time, link.next_sync_time, link.sync_interval)
 
 
-def get_recorded_down_since_ms(
-    state_view: StateView, hop: Hop, up_before_ms: float = math.inf
-) -> int | None:
+def get_recorded_down_since_ms(state_view: StateView, hop: Hop, up_before_ms: float = math.inf) -> int | None:
     """Returns when a hop went down, in milliseconds since the epoch, or None if it is up or has no record.
 
     A record that shows the link as up is only trusted if it arrived by `up_before_ms`. To tolerate clock skew, the

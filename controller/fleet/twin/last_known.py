@@ -30,9 +30,7 @@ class StatusValues(NamedTuple):
 REPORTED_STATUSES: Final = {
     "health": StatusValues(node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNKNOWN),
     "drift_state": StatusValues(drift_pb2.DRIFT_STATE_IN_SPEC, drift_pb2.DRIFT_STATE_UNKNOWN),
-    "compliance": StatusValues(
-        drift_pb2.COMPLIANCE_STATE_COMPLIANT, drift_pb2.COMPLIANCE_STATE_UNKNOWN
-    ),
+    "compliance": StatusValues(drift_pb2.COMPLIANCE_STATE_COMPLIANT, drift_pb2.COMPLIANCE_STATE_UNKNOWN),
 }
 
 #: The statuses that are also only last known if a node has value limits that its controller has not acknowledged.

@@ -31,9 +31,7 @@ def limit_ack_key(domain: str) -> Key[LimitAck]:
 
 def may_change_limits(applied: AppliedCommit) -> bool:
     """Returns whether a commit can have changed the value limits or the controller of any domain."""
-    return applied.authority_changed or any(
-        key.aspect in _INPUT_ASPECTS for key in applied.non_node_keys()
-    )
+    return applied.authority_changed or any(key.aspect in _INPUT_ASPECTS for key in applied.non_node_keys())
 
 
 class LimitAcks:

@@ -62,9 +62,7 @@ def hash_report(report: node_pb2.ActualState, salt: bytes = b"") -> int:
 _Action = Callable[[Any], object]
 
 
-def _build_actions(
-    message: Any, action_for: Callable[[FieldDescriptor], _Action | None]
-) -> list[_Action]:
+def _build_actions(message: Any, action_for: Callable[[FieldDescriptor], _Action | None]) -> list[_Action]:
     """Builds an action for every measurement field in a message type, including nested fields."""
     actions: list[_Action | None] = []
     for field in message.fields:
@@ -72,9 +70,7 @@ def _build_actions(
         if is_measured(field):
             actions.append(action_for(field))
         elif field_type is not None and field_type.file.package == message.file.package:
-            nested_actions = (
-                [] if field_type.GetOptions().map_entry else _build_actions(field_type, action_for)
-            )
+            nested_actions = [] if field_type.GetOptions().map_entry else _build_actions(field_type, action_for)
             actions.append(_build_nested_action(field, nested_actions) if nested_actions else None)
     return list(filter(None, actions))
 
@@ -93,7 +89,5 @@ def _build_nested_action(field: FieldDescriptor, actions: list[_Action]) -> _Act
 
 
 _REPORT_DESCRIPTOR: Final = node_pb2.ActualState.DESCRIPTOR
-_CLEARERS: Final = _build_actions(
-    _REPORT_DESCRIPTOR, lambda field: methodcaller("ClearField", field.name)
-)
+_CLEARERS: Final = _build_actions(_REPORT_DESCRIPTOR, lambda field: methodcaller("ClearField", field.name))
 _REMOVERS: Final = _build_actions(_REPORT_DESCRIPTOR, build_field_sanitizer)

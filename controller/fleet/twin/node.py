@@ -32,9 +32,7 @@ from controller.fleet.state_view import (
     updated_ms,
 )
 from controller.fleet.supply.hardware import REPORTED_FIELDS
-from controller.fleet.twin.component_views import (
-    reported_version,
-)
+from controller.fleet.twin.component_views import reported_version
 from controller.fleet.twin.connectivity import (
     fill_current_link,
     fill_recorded_link,
@@ -82,11 +80,7 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     state = evaluate_integrity(stored_attestation, now_ms)
     attestation = node.trust.runtime_attestation
     attestation.integrity_state = int(state)  # type: ignore[assignment]
-    attestation.reason = (
-        stored_attestation.reason
-        if state is get_recorded_integrity(stored_attestation)
-        else "TOO_OLD"
-    )
+    attestation.reason = stored_attestation.reason if state is get_recorded_integrity(stored_attestation) else "TOO_OLD"
     attestation.transition_time.CopyFrom(
         stored_attestation.transition_time
         if state is get_recorded_integrity(stored_attestation)
@@ -99,10 +93,7 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
 
 
 def fill_authority(
-    view: authority_pb2.AuthorityView,
-    state_view: StateView,
-    domain: str,
-    desired_state_write: Write | None = None,
+    view: authority_pb2.AuthorityView, state_view: StateView, domain: str, desired_state_write: Write | None = None
 ) -> None:
     """Populates `view` from a domain's authority record, if this controller has the record.
 
@@ -119,10 +110,7 @@ def fill_authority(
     view.term.extend(table.get_term(domain))
     if desired_state_write is not None and not desired_state_write.unconfirmed:
         key = Key(domain, desired_state_write.subject, desired_state_write.aspect)
-        set_time(
-            view.last_authoritative_update_time,
-            get_effective_ms(state_view, key, desired_state_write),
-        )
+        set_time(view.last_authoritative_update_time, get_effective_ms(state_view, key, desired_state_write))
 
 
 def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
@@ -140,9 +128,7 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     lineage: facts_pb2.NodeSbom = write.body()
     for version in (*lineage.versions, *lineage.releases):
         node.trust.sbom_lineage.add(
-            component=version.component or node.id,
-            version=version.software_version,
-            sbom_hash=version.digest,
+            component=version.component or node.id, version=version.software_version, sbom_hash=version.digest
         )
     if lineage.versions:
         node.supply_chain.software.sbom_hash = lineage.versions[0].digest
@@ -150,39 +136,23 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
 
 
 #: Aspects that clients write. The etag covers these.
-WRITABLE_ASPECTS: tuple[Aspect, ...] = (
-    EXISTENCE,
-    PLACEMENT,
-    NODE_SPEC,
-    DESIRED_STATE,
-    LIFECYCLE,
-    DRIFT_WAIVER,
-)
+WRITABLE_ASPECTS: tuple[Aspect, ...] = (EXISTENCE, PLACEMENT, NODE_SPEC, DESIRED_STATE, LIFECYCLE, DRIFT_WAIVER)
 
 #: Aspects that a controller may write on behalf of the master-of-record. Such writes are marked as unconfirmed.
 DECLARED_ASPECTS: tuple[Aspect, ...] = (NODE_SPEC, DESIRED_STATE, DRIFT_WAIVER)
 
 #: Aspects that only record history. Read models and watches ignore them.
-HISTORY_ASPECTS = tuple(
-    aspect for aspect in DECLARED if aspect.options.history == aspect_pb2.HISTORY_ONLY
-)
+HISTORY_ASPECTS = tuple(aspect for aspect in DECLARED if aspect.options.history == aspect_pb2.HISTORY_ONLY)
 
 #: All aspects that make up a `Node`, starting with the aspects that the etag covers.
 NODE_ASPECTS = WRITABLE_ASPECTS + tuple(
     aspect
     for aspect in DECLARED
-    if aspect.options.owner == aspect_pb2.OWNER_NODE
-    and aspect not in (*WRITABLE_ASPECTS, *HISTORY_ASPECTS)
+    if aspect.options.owner == aspect_pb2.OWNER_NODE and aspect not in (*WRITABLE_ASPECTS, *HISTORY_ASPECTS)
 )
 
 #: Aspects that are copied unchanged into the `Node` field of the same name.
-_COPIED_ASPECTS: tuple[Aspect, ...] = (
-    INVENTORY,
-    LIFECYCLE,
-    AGENT_KEY,
-    RECONNECT_INCIDENT,
-    DROPPED_REPORTS,
-)
+_COPIED_ASPECTS: tuple[Aspect, ...] = (INVENTORY, LIFECYCLE, AGENT_KEY, RECONNECT_INCIDENT, DROPPED_REPORTS)
 
 
 class LocatedNode(NamedTuple):
@@ -210,27 +180,19 @@ def find_node(state_view: StateView, subject: str, within: str = "") -> LocatedN
 
 def compute_node_etag(state_view: StateView, domain: str, subject: str) -> str:
     """Returns a node's etag, which changes with every client write to the node."""
-    return compute_resource_etag(
-        state_view, get_siblings_by_key(state_view, domain, subject, WRITABLE_ASPECTS)
-    )
+    return compute_resource_etag(state_view, get_siblings_by_key(state_view, domain, subject, WRITABLE_ASPECTS))
 
 
-def compose_node(
-    state_view: StateView, located_node: LocatedNode, freshness: Freshness
-) -> node_pb2.Node:
+def compose_node(state_view: StateView, located_node: LocatedNode, freshness: Freshness) -> node_pb2.Node:
     """Builds a node's twin from the records in its home domain."""
     node = node_pb2.Node()
     fill_node(node, state_view, located_node, freshness)
     return node
 
 
-def fill_node(
-    node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, freshness: Freshness
-) -> None:
+def fill_node(node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, freshness: Freshness) -> None:
     """Fills the empty message `node` with the twin of `located_node`, using `freshness` for time-dependent fields."""
-    values = get_siblings_by_key(
-        state_view, located_node.placement.domain, located_node.subject, NODE_ASPECTS
-    )
+    values = get_siblings_by_key(state_view, located_node.placement.domain, located_node.subject, NODE_ASPECTS)
     winners = select_winners(state_view, values)
     fill_stored_fields(node, state_view, located_node, values, winners)
     fill_dynamic_fields(node, state_view, winners, freshness)
@@ -272,9 +234,7 @@ def fill_stored_fields(
     _fill_times(node, state_view, located_node, winners)
 
 
-def fill_dynamic_fields(
-    node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness
-) -> None:
+def fill_dynamic_fields(node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness) -> None:
     """Populates the fields that depend on the current time, the domain tree, link states or write confirmations.
 
     `node` must already have been populated by `fill_stored_fields` with the same `winners`.
@@ -290,9 +250,7 @@ def fill_dynamic_fields(
     fill_authority(node.authority, state_view, node.domain, winners.get(DESIRED_STATE))
 
 
-def _fill_last_contact(
-    node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness
-) -> None:
+def _fill_last_contact(node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness) -> None:
     """Advances a node's heartbeat time and uptime to its last known contact, and dates its report and gauges.
 
     The reported values go stale, because a change in these fields alone does not trigger a new report.
@@ -368,19 +326,14 @@ def _fill_reported(node: node_pb2.Node, state_view: StateView, winners: Winners)
         node.observations.last_event_ref = observation_id(report)
 
 
-def _fill_times(
-    node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, winners: Winners
-) -> None:
+def _fill_times(node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, winners: Winners) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
         body = existence.body()
         if body.HasField("time"):
             node.create_time.CopyFrom(body.time)
     if winners:
-        set_time(
-            node.update_time,
-            updated_ms(state_view, located_node.placement.domain, located_node.subject, winners),
-        )
+        set_time(node.update_time, updated_ms(state_view, located_node.placement.domain, located_node.subject, winners))
 
 
 def observation_id(write: Write) -> str:
@@ -409,11 +362,7 @@ class NodeCache:
         self._nodes: OrderedDict[str, _CachedNode] = OrderedDict()
 
     def fill(
-        self,
-        node: node_pb2.Node,
-        state: FederationState,
-        located_node: LocatedNode,
-        freshness: Freshness,
+        self, node: node_pb2.Node, state: FederationState, located_node: LocatedNode, freshness: Freshness
     ) -> None:
         """Populates `node` like `fill_node`, reusing the cached fields if the node is unchanged in the committed
         `state`.
@@ -441,12 +390,8 @@ class NodeCache:
         node.MergeFrom(cached_node.partial_node)
         fill_dynamic_fields(node, state, cached_node.winners, freshness)
 
-    def _compose(
-        self, state: FederationState, located_node: LocatedNode, aspects: Aspects
-    ) -> _CachedNode:
-        values = get_siblings_by_key(
-            state, located_node.placement.domain, located_node.subject, NODE_ASPECTS
-        )
+    def _compose(self, state: FederationState, located_node: LocatedNode, aspects: Aspects) -> _CachedNode:
+        values = get_siblings_by_key(state, located_node.placement.domain, located_node.subject, NODE_ASPECTS)
         winners, partial_node = select_winners(state, values), node_pb2.Node()
         fill_stored_fields(partial_node, state, located_node, values, winners)
         cached_node = self._nodes[located_node.subject] = _CachedNode(

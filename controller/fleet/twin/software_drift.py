@@ -5,12 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.installed import (
-    CORRUPT_DIGEST,
-    ContentMatch,
-    InstalledComponent,
-    compare_content,
-)
+from controller.fleet.supply.installed import CORRUPT_DIGEST, ContentMatch, InstalledComponent, compare_content
 from souverix.v1 import drift_pb2
 from souverix.versions import get_version_difference
 

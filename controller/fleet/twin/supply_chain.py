@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from controller.fleet.supply.admission_policy import (
-    VERSION_NOT_PROVED,
-    AdmissionPolicy,
-)
+from controller.fleet.supply.admission_policy import VERSION_NOT_PROVED, AdmissionPolicy
 from controller.fleet.supply.certificates import describe_chain
 from controller.fleet.supply.hardware import get_effective_hardware
 from controller.fleet.supply.installed import (
@@ -18,9 +15,7 @@ from controller.fleet.supply.installed import (
     verify_component,
 )
 from controller.fleet.supply.platforms import select_sbom
-from controller.fleet.twin.component_views import (
-    find_primary_component,
-)
+from controller.fleet.twin.component_views import find_primary_component
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
 #: Number of hex digits shown from a signature: enough to identify it, but not to reuse it.
@@ -49,18 +44,14 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     if artifact is None:
         return
     firmware.artifact, spec, verdict = artifact
-    if any(
-        finding.valid and finding.evidence == "payload_signature" for finding in verdict.findings
-    ):
+    if any(finding.valid and finding.evidence == "payload_signature" for finding in verdict.findings):
         firmware.signature = f"payload:{spec.payload_signature.signature.hex()[:SIGNATURE_DIGITS]}"
         firmware.signature_chain.extend(describe_chain(spec.payload_signature.certificates))
     if provenance := _describe_provenance(verdict):
         firmware.provenance, firmware.provenance_ref = provenance, firmware.artifact
 
 
-def _fill_component(
-    node: node_pb2.Node, supply_policy: AdmissionPolicy, installed: InstalledComponent
-) -> None:
+def _fill_component(node: node_pb2.Node, supply_policy: AdmissionPolicy, installed: InstalledComponent) -> None:
     name, version, digest = installed
     component = node.supply_chain.components.add(name=name, version=version)
     component.verdict, component.reason = verify_component(supply_policy, node.domain, installed)
@@ -104,9 +95,7 @@ def _fill_software(
     signature = component.signer and f"{kind}:{component.signer}"
     if component.name == find_primary_component(node.spec.component_type, node.actual_state):
         software.artifact, software.signature = component.artifact, signature
-        software.attestations.extend(
-            f"{component.artifact}/envelopes/{index}" for index in range(len(spec.envelopes))
-        )
+        software.attestations.extend(f"{component.artifact}/envelopes/{index}" for index in range(len(spec.envelopes)))
     if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE:
         if not software.HasField("container"):
             container = software.container

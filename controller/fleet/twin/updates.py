@@ -23,9 +23,7 @@ def is_installation(event: observation_pb2.LocalEvent) -> bool:
     return is_new and values.get("state", "SUCCEEDED") == "SUCCEEDED"
 
 
-def fill_update_history(
-    node: node_pb2.Node, installations: Iterable[observation_pb2.LocalEvent]
-) -> None:
+def fill_update_history(node: node_pb2.Node, installations: Iterable[observation_pb2.LocalEvent]) -> None:
     """Fills `supply_chain.update_history`. `installations` are the installation events, oldest first."""
     hardware, history = node.spec.hardware, node.supply_chain.update_history
     if hardware.firmware_baseline:
@@ -65,9 +63,7 @@ def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[st
     good_state = node.last_known_good
     state = node_pb2.ActualState()
     for component in good_state.components:
-        state.components.add(
-            name=component.name, version=component.version, digest=component.digest
-        )
+        state.components.add(name=component.name, version=component.version, digest=component.digest)
     if any(
         verify_component(supply_policy, node.domain, installed)[0] != COMPONENT_VERDICT_VERIFIED
         for installed in list_installed_components(state)

@@ -88,10 +88,7 @@ class DomainLimits:
         """Checks a report's measured values against every limit."""
         if not self._limits:
             return LimitResults()
-        deadlines_ms = [
-            limit_deadline_ms(limit, find_measured_value(report, limit.value))
-            for limit in self._limits
-        ]
+        deadlines_ms = [limit_deadline_ms(limit, find_measured_value(report, limit.value)) for limit in self._limits]
         return LimitResults(self._digest, tuple(deadlines_ms))
 
 
@@ -112,9 +109,7 @@ def merge_value_limits(policies: Iterable[PolicyAtRevision]) -> ValueLimits:
 def collect_measured_values(actual: node_pb2.ActualState) -> dict[str, str]:
     """Returns the measured values of all components, keyed by "COMPONENT.VALUE"."""
     return {
-        f"{component.name}.{name}": value
-        for component in actual.components
-        for name, value in component.values.items()
+        f"{component.name}.{name}": value for component in actual.components for name, value in component.values.items()
     }
 
 
@@ -174,18 +169,13 @@ def format_limit(limit: policy_pb2.ValueLimit) -> str:
 def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:
     """Validates a policy's value limits. Raises `InvalidWrite` for the first invalid limit."""
     if len(limits) > MAX_VALUE_LIMITS:
-        raise InvalidWrite(
-            f"spec.value_limits has more than {MAX_VALUE_LIMITS} limits",
-            field="spec.value_limits",
-        )
+        raise InvalidWrite(f"spec.value_limits has more than {MAX_VALUE_LIMITS} limits", field="spec.value_limits")
     seen_names = set()
     for index, limit in enumerate(limits):
         problem = "is set twice" if limit.value in seen_names else _find_limit_error(limit)
         if problem:
             field = f"spec.value_limits[{index}]"
-            raise InvalidWrite(
-                f"{field}: the limit for {limit.value[:80]!r} {problem}", field=field
-            )
+            raise InvalidWrite(f"{field}: the limit for {limit.value[:80]!r} {problem}", field=field)
         seen_names.add(limit.value)
 
 
@@ -197,8 +187,7 @@ def _find_limit_error(limit: policy_pb2.ValueLimit) -> str:
     kinds = [fields for fields in _KINDS if set_fields & set(fields)]
     if len(kinds) != 1:
         return (
-            "must be exactly one of these kinds: number (min, max), string (allowed) or date "
-            "(min_time_left, max_age)"
+            "must be exactly one of these kinds: number (min, max), string (allowed) or date (min_time_left, max_age)"
         )
     if set_fields >= {"min", "max"} and limit.min > limit.max:
         return "has min greater than max"

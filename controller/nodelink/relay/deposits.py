@@ -43,9 +43,7 @@ class DepositHandler:
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
 
-    async def handle(
-        self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit
-    ) -> relay_pb2.DepositAck:
+    async def handle(self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit) -> relay_pb2.DepositAck:
         """Verifies and commits a deposit (a batch of node reports that a relay buffered), and returns its
         acknowledgement.
 
@@ -71,22 +69,15 @@ class DepositHandler:
         binding = read_active_binding(state_view, placement.domain, deposit.node)
         # A cloned disk contains the agent key, and the relay may still accept the node's earlier certificate.
         if binding is not None and batch.tls_key_hash != tls_key_hash(binding):
-            ack.sequence = last_report_sequence(
-                state_view, placement.domain, deposit.node, deposit.source
-            )
-            ack.problem = (
-                f"the reports of node {deposit.node} were not submitted with its TPM-bound key"
-            )
+            ack.sequence = last_report_sequence(state_view, placement.domain, deposit.node, deposit.source)
+            ack.problem = f"the reports of node {deposit.node} were not submitted with its TPM-bound key"
             return ack
         staged_backlog = StagedBacklog(deposit.node, deposit.source, batch.first_sequence)
         progress = staged_backlog.progress
         try:
             staged_backlog.add_chunk(batch)
             staged_backlog.verify_custody_signature(
-                batch.signature,
-                lambda message, signature: self._link_manager.verifier.verify(
-                    key, message, signature
-                ),
+                batch.signature, lambda message, signature: self._link_manager.verifier.verify(key, message, signature)
             )
         except BacklogViolation as violation:
             ack.problem = str(violation)
@@ -103,9 +94,7 @@ class DepositHandler:
             if (caller := get_current_client()) is not None:
                 await self._link_manager.record_caller_incident(caller.identity, incident, journal)
             else:
-                await self._link_manager.record_incident(
-                    placement.domain, deposit.node, incident, journal
-                )
+                await self._link_manager.record_incident(placement.domain, deposit.node, incident, journal)
             return ack
         await self._commit(placement, staged_backlog, journal, ack)
         return ack
@@ -123,14 +112,10 @@ class DepositHandler:
         if placement is None:
             raise _DepositDeferred(f"node {deposit.node} not found")
         if is_backlog_rejected(state_view, placement.domain, deposit.node):
-            raise _DepositDeferred(
-                f"node {deposit.node} is isolated; its reports are rejected until it is released"
-            )
+            raise _DepositDeferred(f"node {deposit.node} is isolated; its reports are rejected until it is released")
         link_state = LINK_STATE.read(state_view, placement.domain, f"nodes/{deposit.node}")
         if deposit.node != relay and (link_state is None or link_state.relay != relay):
-            raise _DepositDeferred(
-                f"the last connection of node {deposit.node} was not through relay {relay}"
-            )
+            raise _DepositDeferred(f"the last connection of node {deposit.node} was not through relay {relay}")
         return placement
 
     def _require_agent_key(self, placement: NodePlacement, deposit: relay_pb2.Deposit) -> bytes:
@@ -143,37 +128,27 @@ class DepositHandler:
             state_view, self._link_manager.replica.revocations, placement.domain, deposit.node
         ):
             raise _DepositDeferred(
-                f"the agent key of node {deposit.node} is not bound to a certificate, or the "
-                "certificate was revoked"
+                f"the agent key of node {deposit.node} is not bound to a certificate, or the certificate was revoked"
             )
         return key
 
     async def _commit(
-        self,
-        placement: NodePlacement,
-        staged_backlog: StagedBacklog,
-        journal: Journal,
-        ack: relay_pb2.DepositAck,
+        self, placement: NodePlacement, staged_backlog: StagedBacklog, journal: Journal, ack: relay_pb2.DepositAck
     ) -> None:
         """Commits the new reports of a verified batch, up to the first report that is throttled or has
         missing blobs.
         """
         reporter = Reporter(placement.domain, staged_backlog.node, staged_backlog.source)
-        last_committed = ack.sequence = last_report_sequence(
-            self._link_manager.replica.state, *reporter
-        )
+        last_committed = ack.sequence = last_report_sequence(self._link_manager.replica.state, *reporter)
         if staged_backlog.first > last_committed + 1:
             ack.problem = f"report is out of sequence: expected {last_committed + 1}, got {staged_backlog.first}"
             return
         new_reports: list[CheckedReport] = []
         try:
-            for encoded_report in staged_backlog.reports[
-                last_committed + 1 - staged_backlog.first :
-            ]:
+            for encoded_report in staged_backlog.reports[last_committed + 1 - staged_backlog.first :]:
                 report = nodelink_pb2.Report.FromString(encoded_report)
                 chunks = (
-                    ContentClaim(placement.domain, digest)
-                    for digest in get_inventory_chunk_digests(report.inventory)
+                    ContentClaim(placement.domain, digest) for digest in get_inventory_chunk_digests(report.inventory)
                 )
                 if await self._link_manager.blobs.missing_for_owners(chunks):
                     ack.problem = f"report {report.sequence} references blobs that the node must upload itself"

@@ -34,9 +34,7 @@ class RelayHeartbeats:
     def reserve_index(self, index: int) -> None:
         """Marks a node index as in use, growing the arrays if necessary."""
         if index >= len(self._links):
-            extra_capacity = max(INITIAL_CAPACITY, index + 1, 2 * len(self._links)) - len(
-                self._links
-            )
+            extra_capacity = max(INITIAL_CAPACITY, index + 1, 2 * len(self._links)) - len(self._links)
             self._links += [None] * extra_capacity
             self._is_used = np.concatenate([self._is_used, np.zeros(extra_capacity, np.bool_)])
             self._is_linked = np.concatenate([self._is_linked, np.zeros(extra_capacity, np.bool_)])
@@ -77,9 +75,7 @@ class RelayHeartbeats:
         node_count = len(batch.nodes)
         for name, length in (("rtts_us", len(batch.rtts_us)), ("backlogs", len(batch.backlogs))):
             if length not in (0, node_count):
-                raise LinkProtocolError(
-                    f"invalid heartbeat batch: {name} has {length} entries for {node_count} nodes"
-                )
+                raise LinkProtocolError(f"invalid heartbeat batch: {name} has {length} entries for {node_count} nodes")
         if not node_count:
             return
         nodes = np.fromiter(batch.nodes, np.int64, node_count)

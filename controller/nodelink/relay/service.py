@@ -71,9 +71,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 await asyncio.sleep(self._timing.interval_s)
                 now_s = time.monotonic()
                 for stream in list(self.streams.values()):
-                    if now_s - stream.heard_s > stream.allowed_silence_s(
-                        self._timing.node_silence_s
-                    ):
+                    if now_s - stream.heard_s > stream.allowed_silence_s(self._timing.node_silence_s):
                         stream.close(nodelink_pb2.LINK_END_UNSPECIFIED, "heartbeat timed out")
         finally:
             for stream in list(self.streams.values()):
@@ -110,10 +108,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             node_count = len(stream)
             await stream.stop()
             cause = stream.cause or "closed by the relay"
-            _log.info(
-                "relay disconnected",
-                extra={"relay": stream.relay, "nodes": node_count, "cause": cause},
-            )
+            _log.info("relay disconnected", extra={"relay": stream.relay, "nodes": node_count, "cause": cause})
 
     # Handshake.
 
@@ -139,9 +134,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         """Rejects a relay that does not belong to this controller, or a node that is not a relay."""
         check_names(hello.relay, hello.source, hello.relay_version)
         check_client(Kind.RELAY, hello.relay, self._replica.config.controller.domain)
-        placement = locate_served_node(
-            self._replica.state, self._replica.config.controller.id, hello.relay
-        )
+        placement = locate_served_node(self._replica.state, self._replica.config.controller.id, hello.relay)
         if placement is None:
             return
         spec = NODE_SPEC.read(self._replica.state, placement.domain, f"nodes/{hello.relay}")
@@ -163,11 +156,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         if existing_stream is not None:
             silent_s = now_s - existing_stream.heard_s
             grace_s = existing_stream.allowed_silence_s(self._timing.node_silence_s)
-            if (
-                existing_stream.source != hello.source
-                and not existing_stream.is_closed
-                and silent_s <= grace_s
-            ):
+            if existing_stream.source != hello.source and not existing_stream.is_closed and silent_s <= grace_s:
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
                     f"another relay is already connected as {hello.relay} (last seen {silent_s:.1f} s "
@@ -185,9 +174,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
 
     # Established streams.
 
-    async def _read(
-        self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request]
-    ) -> None:
+    async def _read(self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request]) -> None:
         """Reads the stream until it closes or fails, and records the reason."""
         try:
             async with asyncio.TaskGroup() as deposit_tasks:
@@ -204,11 +191,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             stream.close(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
 
     async def _read_frames(
-        self,
-        stream: RelayStream,
-        journal: Journal,
-        requests: AsyncIterator[Request],
-        deposit_tasks: asyncio.TaskGroup,
+        self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request], deposit_tasks: asyncio.TaskGroup
     ) -> None:
         async for received in requests:
             if stream.is_closed:
@@ -224,25 +207,18 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case "deposit":
                     if stream.deposit_count >= MAX_CONCURRENT_DEPOSITS:
                         raise LinkProtocolError(
-                            "too many concurrent report batches from the relay (limit "
-                            f"{MAX_CONCURRENT_DEPOSITS})"
+                            f"too many concurrent report batches from the relay (limit {MAX_CONCURRENT_DEPOSITS})"
                         )
                     stream.deposit_count += 1
-                    deposit_tasks.create_task(
-                        self._handle_deposit(stream, journal, request.deposit)
-                    )
+                    deposit_tasks.create_task(self._handle_deposit(stream, journal, request.deposit))
                 case "goodbye":
                     return
                 case "hello":
-                    raise LinkProtocolError(
-                        "unexpected hello frame: the handshake is already complete"
-                    )
+                    raise LinkProtocolError("unexpected hello frame: the handshake is already complete")
                 case _:
                     raise LinkProtocolError("received an empty or unsupported frame from the relay")
 
-    async def _handle_deposit(
-        self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit
-    ) -> None:
+    async def _handle_deposit(self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit) -> None:
         try:
             ack = await self._deposits.handle(stream.relay, stream.peer, journal, deposit)
         finally:

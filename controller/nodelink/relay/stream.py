@@ -12,12 +12,7 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from controller.nodelink.link import (
-    GOODBYE_GRACE_S,
-    MAX_FRAME_BYTES,
-    NOT_LEADER_MESSAGE,
-    build_goodbye,
-)
+from controller.nodelink.link import GOODBYE_GRACE_S, MAX_FRAME_BYTES, NOT_LEADER_MESSAGE, build_goodbye
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.heartbeats import RelayHeartbeats
 from controller.nodelink.reports import LinkProtocolError
@@ -116,15 +111,11 @@ class _NodeStream:
 class RelayStream:
     """The stream of one relay. `peer` is its address."""
 
-    def __init__(
-        self, link_manager: LinkManager, hello: relay_pb2.RelayHello, peer: str, now_s: float
-    ) -> None:
+    def __init__(self, link_manager: LinkManager, hello: relay_pb2.RelayHello, peer: str, now_s: float) -> None:
         self.relay = hello.relay
         self.source = hello.source
         self.heard_s = now_s
-        self.flow: Flow[Response, Request] = Flow(
-            Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES)
-        )
+        self.flow: Flow[Response, Request] = Flow(Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES))
         self.deposit_count = 0
         self.peer = peer
         self._link_manager = link_manager
@@ -193,9 +184,7 @@ class RelayStream:
     async def handle_requests(self, batch: relay_pb2.RequestBatch) -> None:
         """Routes each frame to its node's substream, in order. Raises `LinkProtocolError` if the batch is invalid."""
         if len(batch.requests) > MAX_BATCH_FRAMES:
-            raise LinkProtocolError(
-                f"too many frames in relay batch: {len(batch.requests)} (limit {MAX_BATCH_FRAMES})"
-            )
+            raise LinkProtocolError(f"too many frames in relay batch: {len(batch.requests)} (limit {MAX_BATCH_FRAMES})")
         for frame in batch.requests:
             match frame.WhichOneof("kind"):
                 case "request":
@@ -219,9 +208,7 @@ class RelayStream:
 
     def _open_node_stream(self, index: int) -> _NodeStream:
         if index >= MAX_NODES_PER_RELAY:
-            raise LinkProtocolError(
-                f"node index {index} is out of range (limit {MAX_NODES_PER_RELAY} nodes per relay)"
-            )
+            raise LinkProtocolError(f"node index {index} is out of range (limit {MAX_NODES_PER_RELAY} nodes per relay)")
         stream = self._streams[index] = _NodeStream()
         self._heartbeats.reserve_index(index)
         stream.task = spawn(self._serve(index, stream), on_failure=None)
@@ -251,10 +238,7 @@ class RelayStream:
 
     async def _serve(self, index: int, stream: _NodeStream) -> None:
         """Runs an agent session over a node's substream."""
-        peer, on_open = (
-            f"{self.peer} relay:{self.relay}",
-            partial(self._heartbeats.attach_link, index),
-        )
+        peer, on_open = (f"{self.peer} relay:{self.relay}", partial(self._heartbeats.attach_link, index))
         session = AgentSession(self._link_manager, stream, peer, self.relay, on_open)
         try:
             async for response in session.frames():
@@ -311,9 +295,7 @@ class RelayStream:
         self._goodbye = build_goodbye(reason, message, retry_after_s).goodbye
         self.mark_disconnected()
         if self._task is not None:
-            self._cancel_timer = asyncio.get_running_loop().call_later(
-                GOODBYE_GRACE_S, self._task.cancel
-            )
+            self._cancel_timer = asyncio.get_running_loop().call_later(GOODBYE_GRACE_S, self._task.cancel)
 
     def mark_disconnected(self) -> None:
         """Marks the stream as closed and wakes any waiting tasks."""

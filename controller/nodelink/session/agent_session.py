@@ -42,10 +42,7 @@ from controller.nodelink.report_events import NodeMoved, last_report_sequence
 from controller.nodelink.reports import LinkProtocolError
 from controller.nodelink.session.identification import Identification
 from controller.nodelink.session.reconnect import Reconnect
-from controller.nodelink.session.scheduled_connections import (
-    answer_leave_request,
-    connect_interval_s,
-)
+from controller.nodelink.session.scheduled_connections import answer_leave_request, connect_interval_s
 from controller.nodelink.session.sealing import Sealer
 from controller.nodelink.session.signed_frames import SignedFrameVerifier
 from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
@@ -137,9 +134,7 @@ class AgentSession:
             hello = await next_frame(self._requests, "hello")
             check_hello(hello)
             self._link_manager.fence_guard.check(journal, hello)
-            identification = Identification(
-                self._link_manager, journal, hello, self._peer, self._relay
-            )
+            identification = Identification(self._link_manager, journal, hello, self._peer, self._relay)
             async with _while_leading(journal):
                 placement = await identification.check_hello()
             await identification.wait_for_admission(placement)
@@ -149,21 +144,14 @@ class AgentSession:
             yield self._build_challenge(hello, placement, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
-            async with (
-                self._link_manager.admission.slots.acquire(ReconnectStage.PROOF),
-                _while_leading(journal),
-            ):
+            async with self._link_manager.admission.slots.acquire(ReconnectStage.PROOF), _while_leading(journal):
                 identification.check_unchanged(placement)
                 await identification.verify_proof(placement, nonce, proof)
                 reconnect = await self._open_link(identification, placement)
         except ConnectionRejected as rejection:
             is_busy = rejection.reason == nodelink_pb2.LINK_END_BUSY
-            self._session.transition(
-                SessionTrigger.RATE_LIMITED if is_busy else SessionTrigger.REJECTED
-            )
-            frame = build_goodbye(
-                rejection.reason, str(rejection), rejection.retry_after_s, rejection.leader_address
-            )
+            self._session.transition(SessionTrigger.RATE_LIMITED if is_busy else SessionTrigger.REJECTED)
+            frame = build_goodbye(rejection.reason, str(rejection), rejection.retry_after_s, rejection.leader_address)
             frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
             return
@@ -193,35 +181,25 @@ class AgentSession:
         link_manager.attestation.link_closed(link)
         close_reason = link.end_reason
         cause = (
-            VISIT_COMPLETE
-            if link.has_completed_scheduled_connection()
-            else close_reason.reason
-            if close_reason
-            else ""
+            VISIT_COMPLETE if link.has_completed_scheduled_connection() else close_reason.reason if close_reason else ""
         )
         _log.info("link closed", extra={"node": link.node, "cause": cause})
 
     # Handshake.
 
-    def _build_challenge(
-        self, hello: nodelink_pb2.AgentHello, placement: NodePlacement, nonce: bytes
-    ) -> Response:
+    def _build_challenge(self, hello: nodelink_pb2.AgentHello, placement: NodePlacement, nonce: bytes) -> Response:
         if not self._link_manager.replica.is_lease_valid():
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._link_manager.fence(placement.epoch))
         frame.fence.signature = self._link_manager.fence_guard.sign(frame.fence)
         if self._link_manager.authenticator is not None and hello.exchange_key:
-            self._sealer = Sealer(
-                self._link_manager.authenticator.credentials.current, hello, frame
-            )
+            self._sealer = Sealer(self._link_manager.authenticator.credentials.current, hello, frame)
             frame = self._sealer.challenge
         self._session.transition(SessionTrigger.CAPACITY_FREE)
         return frame
 
-    async def _open_link(
-        self, identification: Identification, placement: NodePlacement
-    ) -> Reconnect:
+    async def _open_link(self, identification: Identification, placement: NodePlacement) -> Reconnect:
         """Completes the handshake: records the agent's keys, replaces any previous link, and sends the welcome
         frame.
         """
@@ -250,12 +228,7 @@ class AgentSession:
             key = await commit(
                 journal,
                 lambda proposal: draft_pin(
-                    proposal,
-                    placement.domain,
-                    hello.node,
-                    hello.public_key,
-                    encryption_key,
-                    certificate_owner,
+                    proposal, placement.domain, hello.node, hello.public_key, encryption_key, certificate_owner
                 ),
             )
             if key != hello.public_key:
@@ -273,30 +246,19 @@ class AgentSession:
             await commit(
                 journal,
                 lambda proposal: draft_trust_chain(
-                    proposal,
-                    placement.domain,
-                    hello.node,
-                    certificate_owner,
-                    chain,
-                    installed_trust,
+                    proposal, placement.domain, hello.node, certificate_owner, chain, installed_trust
                 ),
             )
         identification.check_unchanged(placement)
         now_s = time.monotonic()
         fingerprint = certificate_owner.fingerprint if certificate_owner is not None else ""
-        link_manager.evict_previous_link(
-            hello, ConnectionAttempt(self._peer, self._relay, fingerprint, now_s)
-        )
-        last_committed = last_report_sequence(
-            state_view, placement.domain, hello.node, hello.source
-        )
+        link_manager.evict_previous_link(hello, ConnectionAttempt(self._peer, self._relay, fingerprint, now_s))
+        last_committed = last_report_sequence(state_view, placement.domain, hello.node, hello.source)
         backlog = count_backlog(hello, last_committed)
         if is_backlog_rejected(state_view, placement.domain, hello.node):
             self._session.transition(SessionTrigger.PROVED_ISOLATED)
         else:
-            self._session.transition(
-                SessionTrigger.PROVED_WITH_BACKLOG if backlog else SessionTrigger.PROVED_IN_SYNC
-            )
+            self._session.transition(SessionTrigger.PROVED_WITH_BACKLOG if backlog else SessionTrigger.PROVED_IN_SYNC)
         link = Link(
             hello.node,
             placement.domain,
@@ -326,14 +288,10 @@ class AgentSession:
         link.installed_trust = installed_trust if self._sealer is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
-        reconnect = self._reconnect = Reconnect(
-            link_manager, link, last_committed, journal, hello.public_key
-        )
+        reconnect = self._reconnect = Reconnect(link_manager, link, last_committed, journal, hello.public_key)
         # Check the certificate rather than `self._relay`, because a relay can also open a direct stream for a node.
         if client is not None and client.identity.kind is Kind.RELAY:
-            self._signed_frames = SignedFrameVerifier(
-                link_manager.verifier, hello.public_key, self._session.token
-            )
+            self._signed_frames = SignedFrameVerifier(link_manager.verifier, hello.public_key, self._session.token)
         self._send_welcome(link, last_committed)
         _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
         return reconnect
@@ -357,8 +315,7 @@ class AgentSession:
         if self._session.state is SessionState.QUARANTINED:
             isolation_notice = nodelink_pb2.Isolated(
                 reason="BACKLOG_REJECTED",
-                message="the node is still quarantined because its backlog was rejected; an operator "
-                "must release it",
+                message="the node is still quarantined because its backlog was rejected; an operator must release it",
             )
             link.send(Response(isolated=isolation_notice))
         link_manager.dispatcher.link_opened(link)
@@ -407,18 +364,12 @@ class AgentSession:
             link.record_activity(time.monotonic())
             if link.duplicate_attempt is not None:
                 await link_manager.record_duplicate_agent(link, reconnect.journal)
-            request = (
-                received_frame
-                if self._signed_frames is None
-                else self._signed_frames.unwrap(received_frame)
-            )
+            request = received_frame if self._signed_frames is None else self._signed_frames.unwrap(received_frame)
             if request is None or (request := link.receive(request)) is None:
                 continue
             kind = request.WhichOneof("kind") or ""
             if kind and not self._session.allows_frame(kind):
-                raise LinkProtocolError(
-                    f"unexpected {kind} frame in session state {self._session.state.name}"
-                )
+                raise LinkProtocolError(f"unexpected {kind} frame in session state {self._session.state.name}")
             match kind:
                 case "heartbeat":
                     _handle_heartbeat(link, request.heartbeat)
@@ -439,9 +390,7 @@ class AgentSession:
                     answer_leave_request(link_manager, link, request.leave_request)
                 case "goodbye":
                     await reconnect.intake.finish()
-                    link.mark_disconnected(
-                        LinkCloseReason("agent_stopped", request.goodbye.reason[:200])
-                    )
+                    link.mark_disconnected(LinkCloseReason("agent_stopped", request.goodbye.reason[:200]))
                     return
         link.mark_disconnected(LinkCloseReason("connection_lost", "the agent closed the stream"))
 

@@ -52,12 +52,7 @@ class Identification:
     """Authenticates one handshake. `peer` is the agent's address, and `relay` is the ID of its relay, if any."""
 
     def __init__(
-        self,
-        link_manager: LinkManager,
-        journal: Journal,
-        hello: nodelink_pb2.AgentHello,
-        peer: str,
-        relay: str,
+        self, link_manager: LinkManager, journal: Journal, hello: nodelink_pb2.AgentHello, peer: str, relay: str
     ) -> None:
         self._link_manager = link_manager
         self.journal = journal
@@ -103,13 +98,9 @@ class Identification:
         """Waits in the admission queue. Raises `ConnectionRejected` if the controller is full or too busy."""
         link_manager, hello, client = self._link_manager, self.hello, get_current_client()
         link_manager.check_capacity(hello.node)
-        last_committed = last_report_sequence(
-            link_manager.replica.state, placement.domain, hello.node, hello.source
-        )
+        last_committed = last_report_sequence(link_manager.replica.state, placement.domain, hello.node, hello.source)
         caller = client.principal if client is not None else ""
-        await link_manager.admission.admit(
-            hello, caller, is_behind=count_backlog(hello, last_committed) > 0
-        )
+        await link_manager.admission.admit(hello, caller, is_behind=count_backlog(hello, last_committed) > 0)
 
     def check_unchanged(self, placement: NodePlacement) -> None:
         """Rechecks the conditions that can change during the handshake.
@@ -129,9 +120,7 @@ class Identification:
         if authenticator and owner and (cause := authenticator.rejection_reason(owner)):
             raise ConnectionRejected(nodelink_pb2.LINK_END_IDENTITY, cause, REJECTED_RETRY_S)
 
-    async def verify_proof(
-        self, placement: NodePlacement, nonce: bytes, proof: nodelink_pb2.AgentProof
-    ) -> None:
+    async def verify_proof(self, placement: NodePlacement, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
         """Verifies the agent's response to the challenge. Raises `ConnectionRejected` if any check fails."""
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
@@ -142,13 +131,9 @@ class Identification:
             message += proof_attachments(proof)
         if not self._link_manager.verifier.verify(hello.public_key, message, proof.signature):
             evidence = f"the handshake proof is not signed with key {key_id}"
-            await self._reject(
-                placement, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id
-            )
+            await self._reject(placement, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
         if self._link_manager.authenticator is not None:
-            await self._check_key_binding(
-                self._link_manager.authenticator, placement, nonce, proof.voucher
-            )
+            await self._check_key_binding(self._link_manager.authenticator, placement, nonce, proof.voucher)
         self._charge_budget(placement)
 
     async def _check_key_binding(
@@ -176,20 +161,14 @@ class Identification:
         ):
             kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
             await self._reject(
-                placement,
-                kind,
-                _format_identity(identity),
-                identity.name,
-                certificate_owner=certificate_owner,
+                placement, kind, _format_identity(identity), identity.name, certificate_owner=certificate_owner
             )
         self._has_node_credential = True
         await self._check_pinned_key(placement, certificate_owner)
         await self._check_hardware(placement, certificate_owner)
         self.certificate_owner = certificate_owner
 
-    async def _check_hardware(
-        self, placement: NodePlacement, certificate_owner: ClientIdentity
-    ) -> None:
+    async def _check_hardware(self, placement: NodePlacement, certificate_owner: ClientIdentity) -> None:
         """Rejects an encryption key that differs from the TPM binding, and a new node that lacks a required TPM."""
         state_view, node = self._link_manager.replica.state, self.hello.node
         binding = read_active_binding(state_view, placement.domain, node)
@@ -206,11 +185,7 @@ class Identification:
         if (
             binding is None
             and not pinned_key(state_view, placement.domain, node)
-            and (
-                requiring_domain := find_domain_requiring_hardware_keys(
-                    state_view, placement.domain
-                )
-            )
+            and (requiring_domain := find_domain_requiring_hardware_keys(state_view, placement.domain))
             and not self._may_have_key_files(placement, certificate_owner)
         ):
             raise ConnectionRejected(
@@ -220,9 +195,7 @@ class Identification:
                 REJECTED_RETRY_S,
             )
 
-    def _may_have_key_files(
-        self, placement: NodePlacement, certificate_owner: ClientIdentity
-    ) -> bool:
+    def _may_have_key_files(self, placement: NodePlacement, certificate_owner: ClientIdentity) -> bool:
         """Returns whether the node is exempt from the hardware key requirement.
 
         Relays are exempt, as are nodes that were already admitted with this certificate or one of its predecessors.
@@ -232,9 +205,7 @@ class Identification:
             spec = NODE_SPEC.read(state_view, placement.domain, f"nodes/{node}")
             return spec is None or spec.kind == node_pb2.NODE_KIND_RELAY
         admitted_fingerprints = {
-            hashlib.sha256(
-                read_issued_certificate(state_view, certificate_owner.domain, node)
-            ).digest()
+            hashlib.sha256(read_issued_certificate(state_view, certificate_owner.domain, node)).digest()
         }
         if chain := TRUST_CHAIN.read(state_view, placement.domain, f"nodes/{node}"):
             admitted_fingerprints |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
@@ -249,17 +220,12 @@ class Identification:
         """
         budgets, node = self._link_manager.budgets, self.hello.node
         if wait_s := budgets.upload_wait_s(placement.domain, node):
-            message = (
-                f"node {node} has exceeded its upload bandwidth limit (agents.budget_kib_per_s)"
-            )
+            message = f"node {node} has exceeded its upload bandwidth limit (agents.budget_kib_per_s)"
             raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
         budgets.charge_upload(placement.domain, node, self.encryption_key.ByteSize())
 
     async def reject_key(
-        self,
-        placement: NodePlacement,
-        expected_key: bytes,
-        certificate_owner: ClientIdentity | None,
+        self, placement: NodePlacement, expected_key: bytes, certificate_owner: ClientIdentity | None
     ) -> NoReturn:
         """Records an incident and raises `ConnectionRejected` because the agent key differs from the pinned key."""
         hello = self.hello
@@ -298,15 +264,11 @@ class Identification:
             return
         state_view, identity, hello = self._link_manager.replica.state, client.identity, self.hello
         placement = find_node_placement(state_view, f"nodes/{hello.node}")
-        domain = (
-            placement.domain if placement else self._link_manager.replica.config.controller.domain
-        )
+        domain = placement.domain if placement else self._link_manager.replica.config.controller.domain
         self._has_node_credential = identity.name == hello.node and self._matches_kind_and_scope(
             identity, (Kind.NODE, Kind.RELAY), domain
         )
-        if self._has_node_credential or self._matches_kind_and_scope(
-            identity, (Kind.RELAY,), domain
-        ):
+        if self._has_node_credential or self._matches_kind_and_scope(identity, (Kind.RELAY,), domain):
             return
         if identity.name == hello.node and identity.kind in (Kind.NODE, Kind.RELAY):
             self._link_manager.stray_agents.record_call(state_view, hello.node, time.monotonic())
@@ -329,13 +291,9 @@ class Identification:
         if get_current_freshness(link_manager.replica).is_reachable(placement.domain) is not True:
             return
         state_view, run = link_manager.replica.state, self.hello.run
-        if not link_manager.duplicate_agents.is_duplicate(
-            state_view, placement.domain, node, run, now_s
-        ):
+        if not link_manager.duplicate_agents.is_duplicate(state_view, placement.domain, node, run, now_s):
             return
-        other_controller = delivering_controller(
-            link_manager.replica.state.authority, placement.domain
-        )
+        other_controller = delivering_controller(link_manager.replica.state.authority, placement.domain)
         incident = reconnect_pb2.ReconnectIncident(
             kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
             evidence=f"an agent at {self._peer} used the node certificate to connect to "
@@ -348,18 +306,12 @@ class Identification:
         )
         await link_manager.record_incident(placement.domain, node, incident, self.journal)
 
-    def _matches_kind_and_scope(
-        self, identity: Identity, kinds: tuple[Kind, ...], domain: str
-    ) -> bool:
+    def _matches_kind_and_scope(self, identity: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
         """Returns whether an identity is one of `kinds` and belongs to `domain` or one of its ancestors."""
         return identity.kind in kinds and self._link_manager.is_in_scope(identity, domain)
 
-    async def _check_pinned_key(
-        self, placement: NodePlacement, certificate_owner: ClientIdentity | None
-    ) -> None:
-        expected_key = pinned_key(
-            self._link_manager.replica.state, placement.domain, self.hello.node
-        )
+    async def _check_pinned_key(self, placement: NodePlacement, certificate_owner: ClientIdentity | None) -> None:
+        expected_key = pinned_key(self._link_manager.replica.state, placement.domain, self.hello.node)
         if expected_key and expected_key != self.hello.public_key:
             await self.reject_key(placement, expected_key, certificate_owner)
 
@@ -398,15 +350,11 @@ class Identification:
             incident.evidence = f"{request}: {evidence}"
             await self._link_manager.record_caller_incident(caller.identity, incident, self.journal)
         elif self.is_known:
-            await self._link_manager.record_incident(
-                placement.domain, self.hello.node, incident, self.journal
-            )
+            await self._link_manager.record_incident(placement.domain, self.hello.node, incident, self.journal)
         code = reason or enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, kind)
         message = f"{code}: authentication failed for node {self.hello.node}: {evidence}"
         raise ConnectionRejected(
-            nodelink_pb2.LINK_END_IDENTITY,
-            f"{message}; {advice}" if advice else message,
-            REJECTED_RETRY_S,
+            nodelink_pb2.LINK_END_IDENTITY, f"{message}; {advice}" if advice else message, REJECTED_RETRY_S
         )
 
 

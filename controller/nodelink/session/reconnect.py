@@ -20,13 +20,7 @@ from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.replays import ReplayStatus
 from controller.nodelink.reports import ReportIntake
 from controller.nodelink.session_states import SessionState, SessionTrigger
-from controller.nodelink.staging import (
-    MAX_BYTES,
-    MAX_REPORTS,
-    BacklogViolation,
-    StagedBacklog,
-    build_backlog_evidence,
-)
+from controller.nodelink.staging import MAX_BYTES, MAX_REPORTS, BacklogViolation, StagedBacklog, build_backlog_evidence
 from controller.replica.journal import Journal
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.agent.v1 import nodelink_pb2
@@ -48,12 +42,7 @@ class Reconnect:
     """Replays a node's backlog over one link. `last_committed` is the sequence number of its last committed report."""
 
     def __init__(
-        self,
-        link_manager: LinkManager,
-        link: Link,
-        last_committed: int,
-        journal: Journal,
-        public_key: bytes,
+        self, link_manager: LinkManager, link: Link, last_committed: int, journal: Journal, public_key: bytes
     ) -> None:
         self.link = link
         self.journal = journal
@@ -99,9 +88,7 @@ class Reconnect:
         if chunk.number == 1 and self._is_resumed:
             # The agent no longer has the reports that were staged before the link broke, and has restarted the replay.
             # None of the staged reports were applied.
-            staging = self._staged_backlog = StagedBacklog(
-                staging.node, staging.source, staging.first
-            )
+            staging = self._staged_backlog = StagedBacklog(staging.node, staging.source, staging.first)
         self._is_resumed = False
         progress = staging.progress
         try:
@@ -112,9 +99,7 @@ class Reconnect:
                 staging.verify_final_signature(chunk, self.link.session.token, self._is_signed)
                 result.set_result(chunk.remaining_reports)
         except BacklogViolation as violation:
-            self._evidence = build_backlog_evidence(
-                progress, chunk, self._public_key, self.link.run
-            )
+            self._evidence = build_backlog_evidence(progress, chunk, self._public_key, self.link.run)
             result.set_result(violation)
 
     async def commit_reports(self) -> None:
@@ -122,9 +107,7 @@ class Reconnect:
         await self.intake.run(self.journal, self._on_reports_committed)
 
     def _on_reports_committed(self, report_count: int) -> None:
-        self._link_manager.replica.connectivity.record_committed_reports(
-            self.link.node, report_count, time.monotonic()
-        )
+        self._link_manager.replica.connectivity.record_committed_reports(self.link.node, report_count, time.monotonic())
         if self._replay.ended_s is None:
             self._replay.applied += report_count
 
@@ -179,9 +162,7 @@ class Reconnect:
             else:
                 self._unlock()
 
-    async def _wait_for_result(
-        self, result: asyncio.Future[int | BacklogViolation]
-    ) -> int | BacklogViolation | None:
+    async def _wait_for_result(self, result: asyncio.Future[int | BacklogViolation]) -> int | BacklogViolation | None:
         """Waits for the end of the replay.
 
         Returns:
@@ -222,21 +203,15 @@ class Reconnect:
             source=link.peer,
             reason=violation.reason,
             relay=link.relay,
-            certificate=link.certificate_owner.fingerprint
-            if link.certificate_owner is not None
-            else "",
+            certificate=link.certificate_owner.fingerprint if link.certificate_owner is not None else "",
             backlog=self._evidence,
         )
         # Shield the write, because the rejection must be recorded even if the agent disconnects now.
         reject = self._link_manager.incidents.reject_backlog
-        await asyncio.shield(
-            self._link_manager.spawn(reject(self.journal, link.domain, link.node, incident))
-        )
+        await asyncio.shield(self._link_manager.spawn(reject(self.journal, link.domain, link.node, incident)))
         self._replay.reason = violation.reason
         self._transition(SessionTrigger.VIOLATION)
-        isolation_notice = nodelink_pb2.Isolated(
-            reason=violation.reason, message=violation.evidence
-        )
+        isolation_notice = nodelink_pb2.Isolated(reason=violation.reason, message=violation.evidence)
         link.send(Response(isolated=isolation_notice))
         self._link_manager.dispatcher.link_opened(link)
         self._link_manager.attestation.link_opened(link)
@@ -262,9 +237,7 @@ class Reconnect:
 
     def _transition(self, trigger: SessionTrigger) -> None:
         if self.link.session.transition(trigger):
-            self._link_manager.replays.set_state(
-                self._replay, self.link.session.state, time.monotonic()
-            )
+            self._link_manager.replays.set_state(self._replay, self.link.session.state, time.monotonic())
 
     def _record_progress(self, staged_backlog: StagedBacklog) -> None:
         self._replay.staged = self._replay.applied + len(staged_backlog.reports)

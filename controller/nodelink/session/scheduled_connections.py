@@ -17,22 +17,16 @@ def connect_interval_s(hello: nodelink_pb2.AgentHello) -> float:
     return _clamp_seconds(hello.connect_interval, MAX_INTERVAL_S)
 
 
-def answer_leave_request(
-    link_manager: LinkManager, link: Link, request: nodelink_pb2.LeaveRequest
-) -> None:
+def answer_leave_request(link_manager: LinkManager, link: Link, request: nodelink_pb2.LeaveRequest) -> None:
     """Grants or denies an agent's request to disconnect until its next scheduled connection.
 
     Raises:
         LinkProtocolError: If the agent does not use scheduled connections.
     """
     if not link.connect_interval_s:
-        raise LinkProtocolError(
-            "unexpected leave request from an agent that has no connection interval"
-        )
+        raise LinkProtocolError("unexpected leave request from an agent that has no connection interval")
     link.backlog_reports = min(request.backlog_reports, MAX_BACKLOG)
-    link_manager.replica.connectivity.record_heartbeat(
-        link.node, None, link.backlog_reports, link.heard_s
-    )
+    link_manager.replica.connectivity.record_heartbeat(link.node, None, link.backlog_reports, link.heard_s)
     # A repeated request means that the agent stayed connected to finish earlier work. Resume command delivery, which
     # was paused when the previous request was granted.
     is_repeated_request, link.disconnect_grant = link.disconnect_grant is not None, None

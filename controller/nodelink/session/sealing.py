@@ -17,18 +17,14 @@ Response = nodelink_pb2.ConnectResponse
 class Sealer:
     """Seals the frames of one stream, in send order. `challenge` is the stream's first sealed frame."""
 
-    def __init__(
-        self, credentials: Credentials, hello: nodelink_pb2.AgentHello, challenge: Response
-    ) -> None:
+    def __init__(self, credentials: Credentials, hello: nodelink_pb2.AgentHello, challenge: Response) -> None:
         """Completes the key exchange and signs the challenge.
 
         Raises:
             ConnectionRejected: If the hello frame has no usable exchange key.
         """
         own_key = X25519PrivateKey.generate()
-        answer = nodelink_pb2.Challenge(
-            hello=hello, exchange_key=own_key.public_key().public_bytes_raw()
-        )
+        answer = nodelink_pb2.Challenge(hello=hello, exchange_key=own_key.public_key().public_bytes_raw())
         challenge_frame = Response(challenge=answer)
         challenge_frame.MergeFrom(challenge)
         encoded_frame = challenge_frame.SerializeToString()
@@ -36,17 +32,13 @@ class Sealer:
             self._tags = FrameTags(own_key, hello.exchange_key, encoded_frame)
         except ValueError as error:
             raise ConnectionRejected(
-                nodelink_pb2.LINK_END_PROTOCOL_ERROR,
-                "exchange_key is not an X25519 key",
-                REJECTED_RETRY_S,
+                nodelink_pb2.LINK_END_PROTOCOL_ERROR, "exchange_key is not an X25519 key", REJECTED_RETRY_S
             ) from error
         sealed_frame = nodelink_pb2.SealedFrame(
             frame=encoded_frame,
             seal=sign_with_tls_key(credentials.key, challenge_message(encoded_frame)),
             certificates=[
-                to_der(certificate)
-                for certificate in credentials.certificates
-                if certificate not in credentials.roots
+                to_der(certificate) for certificate in credentials.certificates if certificate not in credentials.roots
             ],
         )
         self.challenge = Response(sealed=sealed_frame)
@@ -59,8 +51,4 @@ class Sealer:
         if kind == "goodbye" or (kind == "heartbeat_ack" and not frame.heartbeat_ack.nonce):
             return frame
         encoded_frame = frame.SerializeToString()
-        return Response(
-            sealed=nodelink_pb2.SealedFrame(
-                frame=encoded_frame, seal=self._tags.next_tag(encoded_frame)
-            )
-        )
+        return Response(sealed=nodelink_pb2.SealedFrame(frame=encoded_frame, seal=self._tags.next_tag(encoded_frame)))

@@ -41,9 +41,7 @@ SUBJECT_TERM = _TERMS["subjects"].format(row="subjects")
 #: The tables that `verify_subject_totals` scans in addition to `subjects`.
 SUBJECT_DETAIL_TABLES = ("commands", "reports_pointers", "column_parts")
 
-TOTALS_SCHEMA = (
-    f"CREATE TABLE totals ({', '.join(f'{table} INTEGER DEFAULT 0' for table in _TERMS)}) STRICT;"
-)
+TOTALS_SCHEMA = f"CREATE TABLE totals ({', '.join(f'{table} INTEGER DEFAULT 0' for table in _TERMS)}) STRICT;"
 
 
 def track_totals(connection: sqlite3.Connection) -> None:
@@ -124,9 +122,7 @@ def verify(name: str, value: bytes, seed: int, checksum: int) -> bytes:
     return value
 
 
-def verify_column(
-    name: str, values: Iterable[bytes], seeds: Iterable[int], checksums: Sequence[int]
-) -> None:
+def verify_column(name: str, values: Iterable[bytes], seeds: Iterable[int], checksums: Sequence[int]) -> None:
     """Like `verify` for whole columns, without running Python code for each row. Raises `CorruptStore`."""
     if tuple(map(crc32, values, seeds)) != tuple(checksums):
         raise CorruptStore(f"checksum mismatch in the stored {name}")

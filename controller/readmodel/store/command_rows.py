@@ -18,13 +18,7 @@ from controller.readmodel.store import checksums
 from controller.readmodel.store.compression import Compression
 from controller.readmodel.store.connections import StoreConnections
 from federation.errors import CorruptStore
-from federation.state.commands import (
-    CommandRows,
-    Gap,
-    ListedRow,
-    RowKey,
-    format_row_key,
-)
+from federation.state.commands import CommandRows, Gap, ListedRow, RowKey, format_row_key
 from federation.state.table import Aspects
 from federation.storage.stored_writes import pack_aspects
 
@@ -49,9 +43,7 @@ INSERT INTO commands VALUES {rows} ON CONFLICT DO UPDATE SET number = excluded.n
 _DELETE = "DELETE FROM commands WHERE key IN (VALUES {rows})"
 _ROWS_FROM = "SELECT * FROM commands WHERE key >= ? ORDER BY key LIMIT ?"
 _KEYS_FROM = "SELECT key, number, key_checksum FROM commands WHERE key >= ? ORDER BY key"
-_KEY_BEFORE = (
-    "SELECT key, number, key_checksum FROM commands WHERE key < ? ORDER BY key DESC LIMIT 1"
-)
+_KEY_BEFORE = "SELECT key, number, key_checksum FROM commands WHERE key < ? ORDER BY key DESC LIMIT 1"
 
 
 class StoredCommandRows:

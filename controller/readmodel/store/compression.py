@@ -34,10 +34,7 @@ class Compression:
         zstd_dictionary = zstandard.ZstdCompressionDict(dictionary) if dictionary else None
         self._kind = _WITH_DICTIONARY if zstd_dictionary else _WITHOUT_DICTIONARY
         self._compress = zstandard.ZstdCompressor(
-            level=COMPRESSION_LEVEL,
-            dict_data=zstd_dictionary,
-            write_checksum=False,
-            write_dict_id=False,
+            level=COMPRESSION_LEVEL, dict_data=zstd_dictionary, write_checksum=False, write_dict_id=False
         ).compress
         self._with_dictionary = zstandard.ZstdDecompressor(dict_data=zstd_dictionary).decompress
         self._without_dictionary = zstandard.ZstdDecompressor().decompress

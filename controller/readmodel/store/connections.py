@@ -39,9 +39,7 @@ class StoreFileCorrupt(StoreError, CheckpointCorrupt):
     """
 
     def __init__(self, path: Path, error: Exception, *, is_marked: bool) -> None:
-        super().__init__(
-            f"state store {path} is corrupt: {error}; the replica restarts to rebuild it"
-        )
+        super().__init__(f"state store {path} is corrupt: {error}; the replica restarts to rebuild it")
         self.is_marked = is_marked
 
 
@@ -162,9 +160,7 @@ class StoreConnections:
         self._is_read_only = False
 
     def _connect(self, database: Path | str) -> sqlite3.Connection:
-        connection = sqlite3.connect(
-            database, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
-        )
+        connection = sqlite3.connect(database, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         with close_on_error(connection):
             for pragma in (
                 f"page_size = {PAGE_BYTES}",
@@ -179,9 +175,7 @@ class StoreConnections:
         return connection
 
 
-def read_rows(
-    connection: sqlite3.Connection, statement: str, keys: Iterable[Sequence[object]]
-) -> list[Any]:
+def read_rows(connection: sqlite3.Connection, statement: str, keys: Iterable[Sequence[object]]) -> list[Any]:
     """Runs a query for many keys in batches. "{rows}" in `statement` stands for the keys' placeholders."""
     return list(chain.from_iterable(_execute_in_batches(connection, statement, keys)))
 
@@ -192,6 +186,4 @@ def _execute_in_batches(
     remaining_rows = iter(rows)
     while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
         row = f"({', '.join('?' * len(chunk[0]))})"
-        yield connection.execute(
-            statement.format(rows=", ".join([row] * len(chunk))), list(chain.from_iterable(chunk))
-        )
+        yield connection.execute(statement.format(rows=", ".join([row] * len(chunk))), list(chain.from_iterable(chunk)))

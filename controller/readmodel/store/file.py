@@ -43,12 +43,7 @@ from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.commands import CommandRows
 from federation.state.table import Aspects
 from federation.storage.checkpoint import INDEX_PAGE_PREFIX, CheckpointDelta
-from federation.storage.stored_writes import (
-    pack_aspects,
-    pack_history,
-    pack_write,
-    unpack_history,
-)
+from federation.storage.stored_writes import pack_aspects, pack_history, pack_write, unpack_history
 from souverix.trust.durable_files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
@@ -231,9 +226,7 @@ def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubj
     is_pinned = has_conflict or not is_evictable(domain, subject)
     seed = subject_seed(domain, subject)
     if is_pinned:
-        return _EncodedSubject(
-            domain, subject, seed, is_pinned, 0, None, pack_aspects(aspects), b""
-        )
+        return _EncodedSubject(domain, subject, seed, is_pinned, 0, None, pack_aspects(aspects), b"")
     others = dict(aspects)
     link, report = aspects.get(LINK_STATE), others.pop(ACTUAL_STATE, None)
     return _EncodedSubject(
@@ -248,9 +241,7 @@ def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubj
     )
 
 
-def read_startup_parts(
-    connection: sqlite3.Connection, compression: Compression
-) -> dict[str, bytes]:
+def read_startup_parts(connection: sqlite3.Connection, compression: Compression) -> dict[str, bytes]:
     """Returns the checkpoint parts that a restore needs."""
     rows = connection.execute(_STARTUP_PARTS, (INDEX_PAGE_PREFIX, f"{INDEX_PAGE_PREFIX}~"))
     parts = checksums.verify_named_rows(connection, "parts", rows.fetchall())
@@ -287,13 +278,7 @@ class StoreFile:
         self._reports = RingTable("reports", self._connections)
         self._domains: dict[str, int] = {}
         self._decoder = EventDecoder()
-        self._schema = (
-            _SCHEMA
-            + checksums.TOTALS_SCHEMA
-            + self._reports.schema
-            + column_parts.SCHEMA
-            + COMMANDS_SCHEMA
-        )
+        self._schema = _SCHEMA + checksums.TOTALS_SCHEMA + self._reports.schema + column_parts.SCHEMA + COMMANDS_SCHEMA
         #: Subjects are never deleted, so their row IDs run from 1 to this number.
         self._subject_count = 0
         self._tracked_connection: sqlite3.Connection | None = None
@@ -465,9 +450,7 @@ class StoreFile:
         )
         return self._verify_page(zip(*rows, strict=True), after_id, limit)
 
-    def _verify_page(
-        self, columns: Iterable[Sequence[Any]], after_id: int, limit: int
-    ) -> _SubjectPage:
+    def _verify_page(self, columns: Iterable[Sequence[Any]], after_id: int, limit: int) -> _SubjectPage:
         """Verifies the first four columns of a page: ID, domain, subject and seed. Raises `CorruptStore`."""
         ids, domain_ids, subjects, stored_seeds, *values = columns
         if list(ids) != list(range(after_id + 1, min(after_id + limit, self._subject_count) + 1)):
@@ -535,10 +518,7 @@ class StoreFile:
                 connection.execute(_PUT_PART, (name, crc32(packed, name_seed(name)), packed))
             for name in batch.parts.dropped:
                 connection.execute("DELETE FROM parts WHERE name = ?", (name,))
-            self._put_meta(
-                next_offset=batch.position.next_offset.to_bytes(8, "big"),
-                log_hash=batch.position.log_hash,
-            )
+            self._put_meta(next_offset=batch.position.next_offset.to_bytes(8, "big"), log_hash=batch.position.log_hash)
             connection.execute("COMMIT")
         except BaseException:
             if connection.in_transaction:
@@ -566,8 +546,7 @@ class StoreFile:
         pack = self._codec.writer.pack
         rows = {(self._get_or_add_domain(row.domain), row.subject): row for row in subjects}
         self._connections.write_rows(
-            _PUT_SUBJECTS,
-            (key + row.to_columns(pack(row.aspects)) for key, row in rows.items()),
+            _PUT_SUBJECTS, (key + row.to_columns(pack(row.aspects)) for key, row in rows.items())
         )
         self._reports.drop(key for key, row in rows.items() if not row.report)
         self._reports.put([(*key, row.seed, row.report) for key, row in rows.items() if row.report])
@@ -584,9 +563,7 @@ class StoreFile:
     def _put_histories(self, histories: Transitions) -> None:
         """Appends transitions to the stored histories."""
         keys = [(self._get_or_add_domain(domain), subject) for domain, subject in histories]
-        stored = {
-            row[:2]: row[2:] for row in read_rows(self._connections.writer, _GET_HISTORIES, keys)
-        }
+        stored = {row[:2]: row[2:] for row in read_rows(self._connections.writer, _GET_HISTORIES, keys)}
         codec, rows = self._codec.writer, []
         for key, ((domain, subject), new_writes) in zip(keys, histories.items(), strict=True):
             seed = subject_seed(domain, subject)
@@ -600,9 +577,7 @@ class StoreFile:
     def _get_or_add_domain(self, name: str) -> int:
         domain_id = self._domains.get(name)
         if domain_id is None:
-            cursor = self._connections.writer.execute(
-                "INSERT INTO domains (name) VALUES (?) RETURNING id", (name,)
-            )
+            cursor = self._connections.writer.execute("INSERT INTO domains (name) VALUES (?) RETURNING id", (name,))
             (domain_id,) = cursor.fetchone()
             self._domains[name] = domain_id
         return domain_id

@@ -12,12 +12,7 @@ from pathlib import Path
 from controller.readmodel.store import checksums
 from controller.readmodel.store.compression import Compression
 from controller.readmodel.store.connections import StoreError
-from controller.readmodel.store.file import (
-    SCHEMA_VERSION,
-    Provenance,
-    read_index_page,
-    read_startup_parts,
-)
+from controller.readmodel.store.file import SCHEMA_VERSION, Provenance, read_index_page, read_startup_parts
 from controller.readmodel.store.store import MERGE_RULES_DIGEST
 from federation.rules.packed_columns import Columns
 from federation.state.state import FederationState
@@ -58,9 +53,7 @@ def _load_index_page(path: Path, compression: Compression, name: str) -> Columns
         return read_index_page(connection, compression, name)
 
 
-def _load_state(
-    path: Path, connection: sqlite3.Connection, empty_state: FederationState
-) -> FederationState:
+def _load_state(path: Path, connection: sqlite3.Connection, empty_state: FederationState) -> FederationState:
     other_version = StoreError("the state store was written by a different Souverix version")
     if connection.execute("PRAGMA user_version").fetchone() != (SCHEMA_VERSION,):
         raise other_version
@@ -77,16 +70,9 @@ def _load_state(
         raise StoreError("the state store is still empty")
     compression = Compression(meta.get("dictionary", b""))
     state = FederationState(
-        empty_state.controller,
-        empty_state.keys.verifier,
-        roots.root_key,
-        root_chain=roots.configured_chain,
+        empty_state.controller, empty_state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
     )
-    restore(
-        state,
-        read_startup_parts(connection, compression),
-        partial(_load_index_page, path, compression),
-    )
+    restore(state, read_startup_parts(connection, compression), partial(_load_index_page, path, compression))
     checksums.verify_subject_totals(connection)
     for domain, subject, packed, checksum in connection.execute(_PINNED_SUBJECTS):
         checksums.verify(subject, packed, checksums.subject_seed(domain, subject), checksum)

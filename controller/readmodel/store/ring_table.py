@@ -92,10 +92,7 @@ class RingTable:
             self._execute(_COPY_CURRENT, end_id)
             self._execute("DELETE FROM {name}_entries WHERE id < ?", end_id)
         pack = self.codec.writer.pack
-        rows = (
-            (domain, subject, crc32(packed := pack(data), seed), packed)
-            for domain, subject, seed, data in values
-        )
+        rows = ((domain, subject, crc32(packed := pack(data), seed), packed) for domain, subject, seed, data in values)
         stored_count = self._connections.write_rows(_APPEND.format(name=self._name), rows)
         self._execute(_UPDATE_POINTERS, last_id)
         return stored_count
@@ -105,6 +102,4 @@ class RingTable:
         self._connections.write_rows(_DROP_POINTERS.format(name=self._name), subjects)
 
     def _execute(self, statement: str, *parameters: int) -> list[tuple[int, ...]]:
-        return self._connections.writer.execute(
-            statement.format(name=self._name), parameters
-        ).fetchall()
+        return self._connections.writer.execute(statement.format(name=self._name), parameters).fetchall()

@@ -156,10 +156,7 @@ class Snapshots:
     # Receiving.
 
     async def install(
-        self,
-        provenance: Provenance,
-        next_offset: int,
-        is_in_log: Callable[[LogPosition], Awaitable[bool]],
+        self, provenance: Provenance, next_offset: int, is_in_log: Callable[[LogPosition], Awaitable[bool]]
     ) -> bool:
         """Replaces the store file with the first valid snapshot that the source offers. Failures are only logged.
 
@@ -220,11 +217,7 @@ class Snapshots:
                         next_log_s = time.monotonic() + PROGRESS_INTERVAL_S
                         _log.info(
                             "downloading a state store snapshot",
-                            extra={
-                                "source": replica,
-                                "received_bytes": received_bytes,
-                                "size_bytes": size_bytes,
-                            },
+                            extra={"source": replica, "received_bytes": received_bytes, "size_bytes": size_bytes},
                         )
         if received_bytes != size_bytes:
             raise SnapshotError(f"the download ended after {received_bytes} bytes")

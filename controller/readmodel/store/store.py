@@ -31,14 +31,7 @@ from controller.fleet.twin.history import Histories
 from controller.readmodel.store.checksums import CORRUPTION_ERRORS
 from controller.readmodel.store.column_parts import ColumnChanges
 from controller.readmodel.store.connections import StoreFileCorrupt
-from controller.readmodel.store.file import (
-    LogPosition,
-    Provenance,
-    StoreBatch,
-    StoredSubject,
-    StoreFile,
-    is_evictable,
-)
+from controller.readmodel.store.file import LogPosition, Provenance, StoreBatch, StoredSubject, StoreFile, is_evictable
 from controller.readmodel.store.snapshots import SnapshotError, Snapshots, digest_format
 from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE
@@ -115,12 +108,7 @@ class Store:
     """A replica's state store. Implements `ColdSubjects` and `SavedCommands` for the replica's state."""
 
     def __init__(
-        self,
-        path: Path,
-        state: FederationState,
-        histories: Histories,
-        *,
-        max_hot_subjects: int = MAX_HOT_SUBJECTS,
+        self, path: Path, state: FederationState, histories: Histories, *, max_hot_subjects: int = MAX_HOT_SUBJECTS
     ) -> None:
         self._file = StoreFile(path)
         self.snapshots = Snapshots(self._file)
@@ -188,9 +176,7 @@ class Store:
         """
         start_s = time.monotonic()
         roots = self._state.keys.roots
-        provenance = Provenance(
-            nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST
-        )
+        provenance = Provenance(nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST)
         self._format_digest = digest_format(provenance)
         position, rebuild_reason = await self._load(
             provenance, partial(_is_in_log, hash_before=hash_before), rebuild=rebuild
@@ -239,9 +225,7 @@ class Store:
         """
         async with self._writer_waiters:
             while (
-                len(self._changed_subjects) > MAX_CHANGED_SUBJECTS
-                and not self._closing
-                and not self._is_disk_failing
+                len(self._changed_subjects) > MAX_CHANGED_SUBJECTS and not self._closing and not self._is_disk_failing
             ):
                 self._write_finished.clear()
                 self._wake_event.set()
@@ -303,11 +287,7 @@ class Store:
 
     def peek_reports(self, domain: str, subjects: Sequence[str]) -> dict[str, Write]:
         """Reads only the reports of evicted subjects. Raises `StoreFileCorrupt` if they cannot be read."""
-        reports = {
-            subject: report
-            for subject in subjects
-            if (report := self._unsaved_reports.get((domain, subject)))
-        }
+        reports = {subject: report for subject in subjects if (report := self._unsaved_reports.get((domain, subject)))}
         saved_subjects = [subject for subject in subjects if subject not in reports]
         try:
             for subject, packed in self._file.load_reports(domain, saved_subjects):
@@ -385,9 +365,7 @@ class Store:
 
         The event is empty if the node has none. Later changes must be read from memory. Raises `StoreFileCorrupt`.
         """
-        return await self._run_checked(
-            lambda: self._file.links(domain, subjects) if subjects else {}
-        )
+        return await self._run_checked(lambda: self._file.links(domain, subjects) if subjects else {})
 
     async def scrub(self) -> None:
         """Verifies the whole file, including values that are rarely read. Raises `StoreFileCorrupt`."""
@@ -456,10 +434,7 @@ class Store:
                 flags_by_subject = await self._run_in_thread(lambda: self._file.write(batch))
                 break
             except sqlite3.OperationalError as error:
-                _log.error(
-                    "failed to write the state store",
-                    extra={"path": str(self._file.path), "error": str(error)},
-                )
+                _log.error("failed to write the state store", extra={"path": str(self._file.path), "error": str(error)})
                 if self._closing:
                     return False
                 self._is_disk_failing = True
@@ -492,20 +467,13 @@ class Store:
         table = self._state.table
         while len(self._clean_subjects) > self._max_hot:
             subject_key, flags = self._clean_subjects.popitem(last=False)
-            if (
-                subject_key not in self._changed_subjects
-                and subject_key not in self._in_flight_subjects
-            ):
+            if subject_key not in self._changed_subjects and subject_key not in self._in_flight_subjects:
                 table.evict(*subject_key, flags)
 
     # Startup.
 
     async def _load(
-        self,
-        provenance: Provenance,
-        is_in_log: Callable[[LogPosition], Awaitable[bool]],
-        *,
-        rebuild: bool,
+        self, provenance: Provenance, is_in_log: Callable[[LogPosition], Awaitable[bool]], *, rebuild: bool
     ) -> tuple[LogPosition | None, str]:
         """Restores the state from the file or a snapshot. Returns its position, or None and the reason for a replay."""
         position, rebuild_reason = await self._open_file(provenance, is_in_log)
@@ -568,10 +536,7 @@ class Store:
 
     def _report_corruption(self, error: Exception) -> str:
         """Logs the damage, and returns the reason for the rebuild."""
-        _log.error(
-            "state store is corrupt; rebuilding it",
-            extra={"path": str(self._file.path), "error": str(error)},
-        )
+        _log.error("state store is corrupt; rebuilding it", extra={"path": str(self._file.path), "error": str(error)})
         return f"failed to read the state store: {error}"
 
     def _mark_corrupt(self, error: Exception) -> StoreFileCorrupt:

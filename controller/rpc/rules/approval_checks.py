@@ -9,11 +9,7 @@ from __future__ import annotations
 
 from controller.auth.roles import Role
 from controller.fleet.desired.software import added_releases, get_declared_releases
-from controller.fleet.domain_rules import (
-    find_approval_domain,
-    find_domains_requiring_approval,
-    path_to,
-)
+from controller.fleet.domain_rules import find_approval_domain, find_domains_requiring_approval, path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import exists
 from controller.fleet.supply.release_index import matches_version
@@ -37,9 +33,7 @@ def check_node(change: RecordChange) -> None:
         # This includes versions that an enforced policy currently overrides.
         current = change.key.read(change.before) or node_pb2.DesiredState()
         if added := get_declared_releases(change.new) - get_declared_releases(current):
-            raise _build_approval_required_error(
-                approval_domain, f"{subject} would receive {min(added)}"
-            )
+            raise _build_approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
     if exists(change.before, domain, subject):
         _require_software_unchanged(change, domain, approval_domain)
 
@@ -53,13 +47,9 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     if source == target:
         return
     target_path = path_to(change.after, target)
-    departed_domains = [
-        domain for domain in path_to(change.after, source) if domain not in target_path
-    ]
+    departed_domains = [domain for domain in path_to(change.after, source) if domain not in target_path]
     for ancestor in find_domains_requiring_approval(change.after, departed_domains):
-        change.require_role(
-            Role.DOMAIN_ADMIN, ancestor, "moving a node out of a domain that requires approval"
-        )
+        change.require_role(Role.DOMAIN_ADMIN, ancestor, "moving a node out of a domain that requires approval")
     if approval_domain := _get_approval_domain(change, target):
         _require_software_unchanged(change, target, approval_domain)
 
@@ -67,15 +57,11 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """Raises `WrongState` if an artifact would change the content of a version that is subject to approval."""
     artifact = change.new
-    if artifact is None or (
-        change.old is not None and _content_identity(change.old) == _content_identity(artifact)
-    ):
+    if artifact is None or (change.old is not None and _content_identity(change.old) == _content_identity(artifact)):
         return
     for history in histories_on_path(change.before, change.key.domain):
         for revision in filter(None, (history.current, history.stable)):
-            is_protected = revision.is_under_review or _get_approval_domain(
-                change, change.key.domain
-            )
+            is_protected = revision.is_under_review or _get_approval_domain(change, change.key.domain)
             if is_protected and any(
                 matches_version(artifact, component.target_version, name)
                 and revision.record.release_digests.get(name) != artifact.digest
@@ -101,20 +87,14 @@ def _build_approval_required_error(approval_domain: str, problem: str) -> WrongS
     )
 
 
-def _require_software_unchanged(
-    change: RecordChange, target_domain: str, approval_domain: str
-) -> None:
+def _require_software_unchanged(change: RecordChange, target_domain: str, approval_domain: str) -> None:
     """Rejects a change that would install new software on a node.
 
     `target_domain` is the node's domain after the change.
     """
     source_domain, subject, _ = change.key
-    if new_releases := added_releases(
-        change.before, change.after, subject, source_domain, target_domain
-    ):
-        raise _build_approval_required_error(
-            approval_domain, f"{subject} would receive {min(new_releases)}"
-        )
+    if new_releases := added_releases(change.before, change.after, subject, source_domain, target_domain):
+        raise _build_approval_required_error(approval_domain, f"{subject} would receive {min(new_releases)}")
 
 
 def _content_identity(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:

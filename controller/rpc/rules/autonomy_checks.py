@@ -20,27 +20,14 @@ from controller.fleet.desired.software import (
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.state_view import exists
-from controller.replica.node_rules import (
-    OPERATE,
-    POLICIES,
-    VERSIONS,
-    Permissions,
-    check_autonomy,
-)
+from controller.replica.node_rules import OPERATE, POLICIES, VERSIONS, Permissions, check_autonomy
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.checks import differs_except
 from controller.rpc.rules.revision_checks import history_before
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    access_pb2,
-    attestation_pb2,
-    command_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import access_pb2, attestation_pb2, command_pb2, lifecycle_pb2, node_pb2, policy_pb2
 
 #: A function that returns the autonomy flags required for a change.
 FlagResolver = Callable[[RecordChange], Permissions]
@@ -56,9 +43,7 @@ def check_change(change: RecordChange, default_flags: Permissions) -> None:
     if not (context.unconfirmed or context.is_autonomy_restricted):
         return
     resolve_flags = _FLAG_RESOLVERS.get(aspect)
-    check_autonomy(
-        context, resolve_flags(change) if resolve_flags else default_flags, change.key.domain
-    )
+    check_autonomy(context, resolve_flags(change) if resolve_flags else default_flags, change.key.domain)
 
 
 def permissions_to_run(action: command_pb2.Action) -> Permissions:
@@ -68,9 +53,7 @@ def permissions_to_run(action: command_pb2.Action) -> Permissions:
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
     """Returns the autonomy flags required to approve, resume, retry or otherwise advance a policy's rollout."""
-    return POLICIES + _version_flag_if(
-        any(get_declared_releases(revision.spec) for revision in history.revisions)
-    )
+    return POLICIES + _version_flag_if(any(get_declared_releases(revision.spec) for revision in history.revisions))
 
 
 def _version_flag_if(is_changed: bool) -> Permissions:
@@ -89,26 +72,19 @@ def _flags_for_policy(change: RecordChange[policy_pb2.PolicySpec]) -> Permission
     restart a stopped version rollout.
     """
     old_policies, new_policies = (
-        written_policies_on_path(state_view, change.key.domain)
-        for state_view in (change.before, change.after)
+        written_policies_on_path(state_view, change.key.domain) for state_view in (change.before, change.after)
     )
     history = history_before(change)
     stable_releases = get_declared_releases(history.stable.spec) if history.stable else frozenset()
-    has_pending_releases = (
-        change.new is not None and not get_declared_releases(change.new) <= stable_releases
-    )
+    has_pending_releases = change.new is not None and not get_declared_releases(change.new) <= stable_releases
     return POLICIES + _version_flag_if(
-        _sets_versions(change)
-        or has_pending_releases
-        or may_change_versions(old_policies, new_policies)
+        _sets_versions(change) or has_pending_releases or may_change_versions(old_policies, new_policies)
     )
 
 
 def _flags_for_desired_state(change: RecordChange[node_pb2.DesiredState]) -> Permissions:
     """Returns the autonomy flags required to edit a node's desired state."""
-    changes_other_fields = change.new is not None and _without_versions(
-        change.old
-    ) != _without_versions(change.new)
+    changes_other_fields = change.new is not None and _without_versions(change.old) != _without_versions(change.new)
     return _version_flag_if(_sets_versions(change)) + (POLICIES if changes_other_fields else ())
 
 
@@ -134,9 +110,7 @@ def _flags_for_software(change: RecordChange, target_domain: str = "") -> Permis
     domain, subject, _ = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return ()
-    return _version_flag_if(
-        bool(added_releases(change.before, change.after, subject, domain, target_domain or domain))
-    )
+    return _version_flag_if(bool(added_releases(change.before, change.after, subject, domain, target_domain or domain)))
 
 
 def _flags_for_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> Permissions:
@@ -145,9 +119,7 @@ def _flags_for_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> 
 
 def _flags_for_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> Permissions:
     old, new = change.old, change.new
-    only_revokes = new is None or (
-        old is not None and new.role == old.role and set(new.members) <= set(old.members)
-    )
+    only_revokes = new is None or (old is not None and new.role == old.role and set(new.members) <= set(old.members))
     return () if only_revokes else POLICIES
 
 
@@ -163,13 +135,9 @@ def _flags_for_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> Pe
 _FLAG_RESOLVERS: Final[dict[Aspect, FlagResolver]] = {
     aspects.ATTESTATION_BASELINE: _flags_for_baseline,
     aspects.POLICY: _flags_for_policy,
-    aspects.DESIRED_STATE: lambda change: (
-        _flags_for_desired_state(change) + _flags_for_software(change)
-    ),
+    aspects.DESIRED_STATE: lambda change: _flags_for_desired_state(change) + _flags_for_software(change),
     aspects.NODE_SPEC: lambda change: OPERATE + _flags_for_software(change),
-    aspects.PLACEMENT: lambda change: (
-        OPERATE + _flags_for_software(change, change.new_value.domain)
-    ),
+    aspects.PLACEMENT: lambda change: OPERATE + _flags_for_software(change, change.new_value.domain),
     aspects.LIFECYCLE: _flags_for_lifecycle,
     aspects.ROLE_BINDING: _flags_for_binding,
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,

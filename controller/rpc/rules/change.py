@@ -70,9 +70,7 @@ class RecordChange(NamedTuple, Generic[B]):
     def new_value(self) -> B:
         """The new value. Raises `ValueError` if the change is a deletion."""
         if self.new is None:
-            raise ValueError(
-                f"{self.key.subject} is being deleted and has no new {self.key.aspect} value"
-            )
+            raise ValueError(f"{self.key.subject} is being deleted and has no new {self.key.aspect} value")
         return self.new
 
     @property
@@ -98,9 +96,7 @@ class RecordChange(NamedTuple, Generic[B]):
         `action` describes the operation for the error message, for example "writing a policy".
         """
         if not self.has_role(role, domain):
-            self.authorizer.require(
-                role, f"{method_for_request(self.request)} ({action})", self.caller, domain
-            )
+            self.authorizer.require(role, f"{method_for_request(self.request)} ({action})", self.caller, domain)
 
     def memoize(self, key: Hashable, compute: Callable[[], T]) -> T:
         """Returns the result of `compute`, cached under `key` for this request and all of its batch items."""

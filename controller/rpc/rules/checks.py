@@ -10,12 +10,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.lifecycle.stages import (
-    TRANSITIONS,
-    LifecycleStage,
-    allowed_transitions,
-    get_lifecycle_stage,
-)
+from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, allowed_transitions, get_lifecycle_stage
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, edge_endpoints
@@ -24,13 +19,7 @@ from controller.rpc.rules.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    access_pb2,
-    artifact_pb2,
-    domain_pb2,
-    graph_pb2,
-    lifecycle_pb2,
-)
+from souverix.v1 import access_pb2, artifact_pb2, domain_pb2, graph_pb2, lifecycle_pb2
 
 #: Stages from which no transition leads back into service.
 _OUT_OF_SERVICE: Final = (
@@ -42,15 +31,11 @@ _OUT_OF_SERVICE: Final = (
 
 def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
     """Prevents callers from granting or revoking roles beyond their own. Raises `AccessDenied` or `InvalidWrite`."""
-    domain, specs = (
-        change.key.domain,
-        [value for value in (change.old, change.new) if value is not None],
-    )
+    domain, specs = (change.key.domain, [value for value in (change.old, change.new) if value is not None])
     root_domain = find_root_domain(change.after.state, change.after.identity.domain)
     if domain != root_domain and specs[-1].role == int(Role.FLEET_ADMIN):
         raise InvalidWrite(
-            f"fleet-admin can only be granted in the root domain; use domain-admin for {domain} and "
-            "its descendants",
+            f"fleet-admin can only be granted in the root domain; use domain-admin for {domain} and its descendants",
             field="spec.role",
         )
     affects_fleet_admins = any(Role(spec.role) is Role.FLEET_ADMIN for spec in specs)
@@ -94,9 +79,7 @@ def check_measurements(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """
     new = change.new
     if new is not None and new.HasField("measurements") and differs_except("envelopes", change):
-        change.require_role(
-            Role.DOMAIN_ADMIN, change.key.domain, "writing an artifact with measurements"
-        )
+        change.require_role(Role.DOMAIN_ADMIN, change.key.domain, "writing an artifact with measurements")
 
 
 def differs_except(field: str, change: RecordChange) -> bool:
@@ -104,11 +87,7 @@ def differs_except(field: str, change: RecordChange) -> bool:
     if change.new is None:
         return False
     old, new = (
-        [
-            (descriptor.name, value)
-            for descriptor, value in body.ListFields()
-            if descriptor.name != field
-        ]
+        [(descriptor.name, value) for descriptor, value in body.ListFields() if descriptor.name != field]
         for body in (change.old or type(change.new)(), change.new)
     )
     return old != new
@@ -122,9 +101,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     placement = change.former_placement
     for domain in (placement.domain, change.new_value.domain) if placement is not None else ():
         if domain != change.key.domain:
-            change.authorizer.check_domain(
-                method_for_request(change.request), change.caller, domain
-            )
+            change.authorizer.check_domain(method_for_request(change.request), change.caller, domain)
             check_domain(change.after, domain)
 
 
@@ -136,26 +113,18 @@ def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:
     if change.old is None:
         return
     domain, subject, _ = change.key
-    old, old_stage, new_stage = (
-        change.old,
-        get_lifecycle_stage(change.old),
-        get_lifecycle_stage(change.new),
-    )
+    old, old_stage, new_stage = (change.old, get_lifecycle_stage(change.old), get_lifecycle_stage(change.new))
     reachable_stages = {
         old_stage,
         *(TRANSITIONS[old_stage, transition].to for transition in allowed_transitions(old_stage)),
     }
     if old_stage in _OUT_OF_SERVICE and new_stage not in reachable_stages:
         change.require_role(Role.DOMAIN_ADMIN, domain, "reverting a decommissioning")
-    if old.requires_attestation and not (
-        change.new_value.requires_attestation or new_stage in _OUT_OF_SERVICE
-    ):
+    if old.requires_attestation and not (change.new_value.requires_attestation or new_stage in _OUT_OF_SERVICE):
         attestation = ATTESTATION.read(change.after, domain, subject)
         attested_ms = verified_ms(attestation, change.after.wall_ms)
         if attested_ms is None or attested_ms <= old.last_transition_time.ToMilliseconds():
-            change.require_role(
-                Role.DOMAIN_ADMIN, domain, "lifting a quarantine without an attestation"
-            )
+            change.require_role(Role.DOMAIN_ADMIN, domain, "lifting a quarantine without an attestation")
 
 
 def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
@@ -164,10 +133,7 @@ def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
     The caller must be a domain-admin of the parent, the write cannot be made autonomously, and only an empty domain can
     be deleted. Raises `AccessDenied`, `AuthorityError`, `NotFound` or `WrongState`.
     """
-    domain, parent = (
-        change.key.domain,
-        (change.old if change.old and not change.new else change.new_value).parent,
-    )
+    domain, parent = (change.key.domain, (change.old if change.old and not change.new else change.new_value).parent)
     if is_known_domain(change.before, domain) == is_known_domain(change.after, domain):
         return
     check_domain(change.after, parent)
@@ -192,9 +158,7 @@ def _check_empty(state_view: StateView, domain: str) -> None:
             child=children[0],
         )
     if any(nodes_in(state_view, domain)):
-        raise WrongState(
-            f"domain {domain} still has nodes; move or delete them first", domain=domain
-        )
+        raise WrongState(f"domain {domain} still has nodes; move or delete them first", domain=domain)
 
 
 def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
@@ -203,22 +167,15 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
     if new is None:
         return
     if old is not None and edge_endpoints(new) != edge_endpoints(old):
-        if all(
-            edge_endpoints(sibling.body()) != edge_endpoints(new)
-            for sibling in change.before.siblings(change.key)
-        ):
+        if all(edge_endpoints(sibling.body()) != edge_endpoints(new) for sibling in change.before.siblings(change.key)):
             raise InvalidWrite(
-                "a relationship's endpoints are immutable; delete the relationship and create a new one",
-                field="spec",
+                "a relationship's endpoints are immutable; delete the relationship and create a new one", field="spec"
             )
         # The endpoints come from a concurrently created relationship with the same name.
         old = None
     if old is None:
         _check_endpoints(
-            state_view,
-            change.key.domain,
-            new,
-            change.authorizer.build_visibility_predicate(change.caller),
+            state_view, change.key.domain, new, change.authorizer.build_visibility_predicate(change.caller)
         )
     _check_membership(state_view, new)
 
@@ -239,15 +196,9 @@ def _check_endpoints(
     state_view: StateView, domain: str, spec: graph_pb2.RelationshipSpec, can_read: DomainVisibility
 ) -> None:
     for endpoint in edge_endpoints(spec):
-        node_home = (
-            find_node_placement(state_view, endpoint) if endpoint.startswith(f"{NODES}/") else None
-        )
-        if not can_read(
-            node_home.domain if node_home is not None else endpoint.removeprefix(f"{DOMAINS}/")
-        ):
-            raise NotFound(
-                f"{endpoint} not found in domain {domain} or its descendants", subject=endpoint
-            )
+        node_home = find_node_placement(state_view, endpoint) if endpoint.startswith(f"{NODES}/") else None
+        if not can_read(node_home.domain if node_home is not None else endpoint.removeprefix(f"{DOMAINS}/")):
+            raise NotFound(f"{endpoint} not found in domain {domain} or its descendants", subject=endpoint)
     for endpoint_domain in endpoint_domains(state_view, spec):
         if not committed_state(state_view).authority.is_within(endpoint_domain, domain):
             raise InvalidField(
@@ -263,7 +214,6 @@ def _check_membership(state_view: StateView, spec: graph_pb2.RelationshipSpec) -
     domain_spec = DOMAIN_SPEC.read(state_view, spec.to_domain, f"domains/{spec.to_domain}")
     if domain_spec is None or domain_spec.kind != domain_pb2.DOMAIN_KIND_CLUSTER:
         raise InvalidWrite(
-            f"domain {spec.to_domain} is not a cluster; a MEMBER relationship must point to a domain "
-            "of kind CLUSTER",
+            f"domain {spec.to_domain} is not a cluster; a MEMBER relationship must point to a domain of kind CLUSTER",
             field="spec.to_domain",
         )

@@ -8,9 +8,7 @@ from itertools import chain
 from typing import Any
 
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.desired.effective import (
-    StateDeclaration,
-)
+from controller.fleet.desired.effective import StateDeclaration
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
@@ -20,12 +18,7 @@ from controller.readmodel.drift_cache import UNCACHEABLE
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_samples import sample_nodes
 from controller.readmodel.row_groups import Rows, split_rows
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    DESIRED_STATE,
-    NODE_ASSIGNMENT,
-    POLICY_REVISION,
-)
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_ASSIGNMENT, POLICY_REVISION
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
@@ -37,15 +30,11 @@ def find_release_use(state: FederationState, nodes: LiveColumns, release: Versio
     Raises `NodeIndexBehind` if `nodes` is too far behind to tell.
     """
     domains = get_live_subtree(state, release.domain)
-    uses = chain(
-        _uses_in_policies(state, domains, release), _uses_in_nodes(state, nodes, domains, release)
-    )
+    uses = chain(_uses_in_policies(state, domains, release), _uses_in_nodes(state, nodes, domains, release))
     return next(uses, "")
 
 
-def find_payload_use(
-    state: FederationState, nodes: LiveColumns, own_domain: str, digest: str
-) -> str:
+def find_payload_use(state: FederationState, nodes: LiveColumns, own_domain: str, digest: str) -> str:
     """Returns a description of a resource that uses the payload, or "" if the payload is unused.
 
     Searches `own_domain`, its ancestors and its descendants. Raises `NodeIndexBehind` like `find_release_use`.
@@ -56,10 +45,7 @@ def find_payload_use(
         for domain in dict.fromkeys((*index.path(own_domain), *get_live_subtree(state, own_domain)))
         for artifact in index.all_artifacts(domain)
         if encoded_digest in artifact.write.raw
-        and any(
-            digest in get_required_payloads(content)
-            for content in release_contents(artifact.write.body())
-        )
+        and any(digest in get_required_payloads(content) for content in release_contents(artifact.write.body()))
     ]
     for artifact in artifacts:
         if artifact.exists:
@@ -71,15 +57,11 @@ def find_payload_use(
     return ""
 
 
-def _uses_in_policies(
-    state: FederationState, domains: list[str], release: VersionClaim
-) -> Iterator[str]:
+def _uses_in_policies(state: FederationState, domains: list[str], release: VersionClaim) -> Iterator[str]:
     for history in chain.from_iterable(histories_in(state, domain) for domain in domains):
         for revision in history.revisions_with_releases:
             if _references_release(revision.spec, release):
-                revision_prefix = (
-                    "" if revision is history.latest else f"revision {revision.id} of "
-                )
+                revision_prefix = "" if revision is history.latest else f"revision {revision.id} of "
                 yield f"{revision_prefix}{history.name} declares version {release.version}"
 
 
@@ -99,8 +81,7 @@ def _uses_in_nodes(
     for domain, subject in sample_nodes(state, nodes, domains, select_rows, include_observed=True):
         actual = ACTUAL_STATE.read(state_view, domain, subject)
         if actual and any(
-            matches_version(release, component.version, component.name)
-            for component in actual.components
+            matches_version(release, component.version, component.name) for component in actual.components
         ):
             yield f"{subject} runs version {release.version}"
         desired = DESIRED_STATE.read(state_view, domain, subject)
@@ -124,13 +105,9 @@ def _select_rows(
         return by_code.take(columns.column(name, rows))
 
     matches = partial(matches_version, release)
-    is_running = where(
-        "installed",
-        lambda installed: any(matches(each.version, each.component) for each in installed),
-    )
+    is_running = where("installed", lambda installed: any(matches(each.version, each.component) for each in installed))
     is_declared = where(
-        "declared",
-        lambda declared: any(matches(version, name) for name, version in declared[1] if name),
+        "declared", lambda declared: any(matches(version, name) for name, version in declared[1] if name)
     )
     yield from rows[is_running | is_declared]
     assigned = rows[where("steps", names_revision)]
@@ -150,7 +127,4 @@ def _find_revisions_using(state_view: StateScan, release: VersionClaim) -> Itera
 
 
 def _references_release(spec: StateDeclaration, release: VersionClaim) -> bool:
-    return any(
-        matches_version(release, spec.components[name].target_version, name)
-        for name in spec.components
-    )
+    return any(matches_version(release, spec.components[name].target_version, name) for name in spec.components)

@@ -11,11 +11,7 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.fleet.commands.messages import changes_node
-from controller.fleet.desired.change_rules import (
-    ConstraintLevel,
-    check_levels,
-    get_inherited_freezes,
-)
+from controller.fleet.desired.change_rules import ConstraintLevel, check_levels, get_inherited_freezes
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView
 from controller.rpc.rules.change import RecordChange
@@ -36,9 +32,7 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
             change.require_role(OVERRIDING_ROLE, domain, f"{_OVERRIDE_ACTION}; {reason}")
 
 
-def authorize_exception(
-    state_view: StateView, authorizer: Authorizer, caller: Caller, domain: str, now_ms: int
-) -> str:
+def authorize_exception(state_view: StateView, authorizer: Authorizer, caller: Caller, domain: str, now_ms: int) -> str:
     """Returns the topmost domain whose freezes the caller may lift with an exception in `domain`.
 
     Raises `AccessDenied` if the caller may not override a freeze that is active at `now_ms`. The freeze would block the
@@ -48,9 +42,7 @@ def authorize_exception(
     for frozen_domain, description in _iter_active_freezes(
         get_inherited_freezes(state_view, domain, freeze_domain), now_ms
     ):
-        authorizer.require(
-            OVERRIDING_ROLE, f"{_OVERRIDE_ACTION} ({description})", caller, frozen_domain
-        )
+        authorizer.require(OVERRIDING_ROLE, f"{_OVERRIDE_ACTION} ({description})", caller, frozen_domain)
     return freeze_domain
 
 
@@ -63,14 +55,10 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
         get_inherited_freezes(change.after, change.key.domain), change.after.wall_ms
     ):
         if domain not in target_path:
-            change.require_role(
-                OVERRIDING_ROLE, domain, f"moving a node out of a frozen domain; {reason}"
-            )
+            change.require_role(OVERRIDING_ROLE, domain, f"moving a node out of a frozen domain; {reason}")
 
 
-def _iter_active_freezes(
-    freezes: Iterable[ConstraintLevel], now_ms: int
-) -> Iterator[tuple[str, str]]:
+def _iter_active_freezes(freezes: Iterable[ConstraintLevel], now_ms: int) -> Iterator[tuple[str, str]]:
     """Yields (domain, description) for every active freeze."""
     for level in freezes:
         if reasons := check_levels([level], now_ms).reasons:

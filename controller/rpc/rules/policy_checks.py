@@ -49,14 +49,7 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    artifact_pb2,
-    command_pb2,
-    endorsement_pb2,
-    job_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import artifact_pb2, command_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2
 
 #: A node's (domain, subject).
 _NodeRef = tuple[str, str]
@@ -178,11 +171,7 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
     for policy in get_policies_at_revisions((history, history.current) for history in histories):
         if not policy.spec.tags:
             continue
-        if (
-            old is None
-            and _is_protected_from_caller(change, policy)
-            and _is_selected_by_id(change, policy)
-        ):
+        if old is None and _is_protected_from_caller(change, policy) and _is_selected_by_id(change, policy):
             _require_operator(change, policy)
         is_hidden = not change.has_role(Role.VIEWER, policy.domain)
         if new is None and is_hidden and _is_selected_by_id(change, policy):
@@ -200,17 +189,11 @@ def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | 
 
     `old_domain` is None if the node is being created, and `new_domain` is None if it is being deleted.
     """
-    if not any(
-        _has_policy_caller_cannot_edit(change, domain)
-        for domain in (old_domain, new_domain)
-        if domain
-    ):
+    if not any(_has_policy_caller_cannot_edit(change, domain) for domain in (old_domain, new_domain) if domain):
         return
     subject = change.key.subject
     current_policies = (
-        select_node_policies(
-            change.before, old_domain, subject, _policies_on_path(change, old_domain)
-        )
+        select_node_policies(change.before, old_domain, subject, _policies_on_path(change, old_domain))
         if old_domain
         else []
     )
@@ -224,10 +207,7 @@ def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | 
     for select_revisions in (*_EFFECTIVE_REVISIONS, written_policies_on_path):
         old_policies = (
             select_node_policies(
-                change.before,
-                old_domain,
-                subject,
-                _policies_on_path(change, old_domain, select_revisions),
+                change.before, old_domain, subject, _policies_on_path(change, old_domain, select_revisions)
             )
             if old_domain
             else []
@@ -237,16 +217,12 @@ def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | 
             if policy.spec.tags and all(policy.name != previous.name for previous in old_policies):
                 _check_policy_visible(change, policy, new_domain, path_policies)
     protected_policies = {
-        policy.name: policy
-        for policy in current_policies
-        if _is_protected_from_caller(change, policy)
+        policy.name: policy for policy in current_policies if _is_protected_from_caller(change, policy)
     }
     if old_domain and protected_policies:
         for select_revisions in _EFFECTIVE_REVISIONS:
             old_effects = _get_policy_effects(change, change.before, old_domain, select_revisions)
-            lost_effects = old_effects - _get_policy_effects(
-                change, change.after, new_domain, select_revisions
-            )
+            lost_effects = old_effects - _get_policy_effects(change, change.after, new_domain, select_revisions)
             for name in sorted(protected_policies.keys() & {name for name, _ in lost_effects}):
                 _require_operator(change, protected_policies[name])
 
@@ -256,18 +232,13 @@ def _get_policy_effects(
 ) -> set[tuple[str, str]]:
     """Returns the effects of policies on the node, as pairs of a policy name and a description."""
     subject = change.key.subject
-    effective = effective_state(
-        state_view, domain, subject, _policies_on_path(change, domain, select_revisions)
-    )
+    effective = effective_state(state_view, domain, subject, _policies_on_path(change, domain, select_revisions))
     node, effects = read_node_declaration(state_view, domain, subject), set()
     for policy in effective.policies:
         effects.add((policy.name, "applies"))
         if node.matches(policy.spec) or not _may_be_shadowed(state_view, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
-    supply_policy, versions = (
-        AdmissionPolicy(state_view, 0),
-        get_declared_versions(effective.desired),
-    )
+    supply_policy, versions = (AdmissionPolicy(state_view, 0), get_declared_versions(effective.desired))
     for field, values in effective.contributions.items():
         if not supply_policy.admits(domain, versions.get(field, ""), field.component):
             continue  # The guard withholds the version, so the policy does not have this effect.
@@ -287,17 +258,11 @@ def _may_be_shadowed(state_view: StateView, policy: PolicyAtRevision, domain: st
     """
     path = path_to(state_view, domain)
     downstream = path[path.index(policy.domain) + 1 :]
-    return any(
-        read_policy_history(state_view, descendant, policy.policy).revisions
-        for descendant in downstream
-    )
+    return any(read_policy_history(state_view, descendant, policy.policy).revisions for descendant in downstream)
 
 
 def _check_policy_visible(
-    change: RecordChange,
-    policy: PolicyAtRevision,
-    domain: str,
-    path_policies: list[PolicyAtRevision],
+    change: RecordChange, policy: PolicyAtRevision, domain: str, path_policies: list[PolicyAtRevision]
 ) -> None:
     """Requires the viewer role for a newly applied policy, unless it already applies to a node in `domain`."""
 
@@ -315,9 +280,7 @@ def _check_policy_visible(
 
 
 def _check_apply_config(
-    change: RecordChange,
-    apply_config: command_pb2.ApplyConfig,
-    nodes: Iterable[_NodeRef] | None = None,
+    change: RecordChange, apply_config: command_pb2.ApplyConfig, nodes: Iterable[_NodeRef] | None = None
 ) -> None:
     """Rejects an ApplyConfig action that contradicts an enforced policy, unless the caller may override the policy.
 
@@ -331,16 +294,12 @@ def _check_apply_config(
 def _find_governed_nodes_in_any_revision(change: RecordChange) -> Iterator[_GovernedNode]:
     """Like `_find_governed_nodes`, but includes older revisions that nodes keep during a rollout or after an abort."""
     return (
-        node
-        for select_revisions in _EFFECTIVE_REVISIONS
-        for node in _find_governed_nodes(change, select_revisions)
+        node for select_revisions in _EFFECTIVE_REVISIONS for node in _find_governed_nodes(change, select_revisions)
     )
 
 
 def _find_governed_nodes(
-    change: RecordChange,
-    select_revisions: _RevisionSelector,
-    nodes: Iterable[_NodeRef] | None = None,
+    change: RecordChange, select_revisions: _RevisionSelector, nodes: Iterable[_NodeRef] | None = None
 ) -> Iterator[_GovernedNode]:
     """Yields the enforced policies on `nodes` that the caller may not override.
 
@@ -376,9 +335,7 @@ def _contradicts(apply_config: command_pb2.ApplyConfig, policy: PolicyAtRevision
     return False
 
 
-def _apply_configuration(
-    document: Struct, configuration: Struct, policy: PolicyAtRevision
-) -> Struct:
+def _apply_configuration(document: Struct, configuration: Struct, policy: PolicyAtRevision) -> Struct:
     """Returns `document` after the policy's `configuration` has been applied to it."""
     if policy.spec.configuration_mode == node_pb2.CONFIGURATION_MODE_REPLACE:
         return configuration
@@ -391,16 +348,13 @@ def _is_selected_by_id(change: RecordChange, policy: PolicyAtRevision) -> bool:
     """Returns whether any node in the changed domain's subtree selects the policy by ID."""
     state_view = StateScan(change.after.state)
     return any(
-        get_referenced_policy_id(state_view, *node) == policy.policy
-        for node in _sample_subtree_nodes(change, policy)
+        get_referenced_policy_id(state_view, *node) == policy.policy for node in _sample_subtree_nodes(change, policy)
     )
 
 
 def _sample_subtree_nodes(change: RecordChange, policy: PolicyAtRevision) -> Iterator[_NodeRef]:
     state = change.after.state
-    return sample_policy_nodes(
-        policy, set(get_live_subtree(state, change.key.domain)), state, change.nodes
-    )
+    return sample_policy_nodes(policy, set(get_live_subtree(state, change.key.domain)), state, change.nodes)
 
 
 def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
@@ -418,28 +372,19 @@ def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
 
 
 #: Selectors for the revisions that nodes have, or can receive without further approval.
-_EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
-    get_policies_on_path,
-    stable_policies_on_path,
-)
+_EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (get_policies_on_path, stable_policies_on_path)
 
 
 def _policies_on_path(
-    change: RecordChange,
-    domain: str,
-    select_revisions: _RevisionSelector = get_policies_on_path,
+    change: RecordChange, domain: str, select_revisions: _RevisionSelector = get_policies_on_path
 ) -> list[PolicyAtRevision]:
-    return change.memoize(
-        (select_revisions, domain), lambda: select_revisions(change.before, domain)
-    )
+    return change.memoize((select_revisions, domain), lambda: select_revisions(change.before, domain))
 
 
 def _protected_policies(change: RecordChange) -> list[PolicyAtRevision]:
     """Returns the enforced policies on the changed domain's path that the caller may not override."""
     domain = change.key.domain
-    path_policies = (
-        _policies_on_path(change, domain) if _has_policy_caller_cannot_edit(change, domain) else []
-    )
+    path_policies = _policies_on_path(change, domain) if _has_policy_caller_cannot_edit(change, domain) else []
     return [policy for policy in path_policies if _is_protected_from_caller(change, policy)]
 
 
@@ -449,13 +394,9 @@ def _is_protected_from_caller(change: RecordChange, policy: PolicyAtRevision) ->
 
 
 def _require_operator(change: RecordChange, policy: PolicyAtRevision) -> None:
-    change.require_role(
-        Role.OPERATOR, policy.domain, f"exempting a node from the enforced policy {policy.name}"
-    )
+    change.require_role(Role.OPERATOR, policy.domain, f"exempting a node from the enforced policy {policy.name}")
 
 
 def _require_viewer(change: RecordChange, policy: PolicyAtRevision) -> None:
-    action = (
-        f"applying a policy from {policy.domain} that does not yet apply to any node in this domain"
-    )
+    action = f"applying a policy from {policy.domain} that does not yet apply to any node in this domain"
     change.require_role(Role.VIEWER, policy.domain, action)

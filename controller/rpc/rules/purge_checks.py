@@ -13,11 +13,7 @@ from controller.fleet.desired.effective import (
     merge_policies,
     sort_by_precedence,
 )
-from controller.fleet.desired.software import (
-    describe_exposed_purge,
-    stable_policies_on_path,
-    written_policies_on_path,
-)
+from controller.fleet.desired.software import describe_exposed_purge, stable_policies_on_path, written_policies_on_path
 from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.state_view import exists, get_resource_name
@@ -36,19 +32,13 @@ def check_node(change: RecordChange) -> None:
     override = DESIRED_STATE.read(change.before, domain, subject)
     target_domain = change.new.domain if aspect == PLACEMENT else domain
     for select_revisions in (get_policies_on_path, stable_policies_on_path):
-        path_policies = change.memoize(
-            (select_revisions, domain), partial(select_revisions, change.before, domain)
-        )
-        if any(_has_purge(policy.spec) for policy in path_policies) or (
-            override is not None and _has_purge(override)
-        ):
+        path_policies = change.memoize((select_revisions, domain), partial(select_revisions, change.before, domain))
+        if any(_has_purge(policy.spec) for policy in path_policies) or (override is not None and _has_purge(override)):
             old_state = effective_state(change.before, domain, subject, path_policies)
             new_state = effective_state(
                 change.after, target_domain, subject, select_revisions(change.after, target_domain)
             )
-            if reason := describe_exposed_purge(
-                old_state, new_state, [subject] if aspect == DESIRED_STATE else []
-            ):
+            if reason := describe_exposed_purge(old_state, new_state, [subject] if aspect == DESIRED_STATE else []):
                 raise WrongState(reason, subject=subject)
 
 
@@ -61,11 +51,7 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
         return
     domain, subject, _ = change.key
     name = get_resource_name(domain, subject)
-    after_edit = (
-        [PolicyAtRevision(domain, subject.partition("/")[2], change.new)]
-        if change.new is not None
-        else []
-    )
+    after_edit = [PolicyAtRevision(domain, subject.partition("/")[2], change.new)] if change.new is not None else []
     # A purge in a stable revision stays in effect until the edit that removes it has been approved and rolled out.
     for path_policies in (
         written_policies_on_path(change.before, domain),
@@ -78,9 +64,7 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
                 old, new = (
                     merge_policies(
                         sort_by_precedence(
-                            candidate
-                            for candidate in (other, *variant)
-                            if tags.issuperset(candidate.spec.tags)
+                            candidate for candidate in (other, *variant) if tags.issuperset(candidate.spec.tags)
                         )
                     )
                     for variant in (before_edit, after_edit)
@@ -106,11 +90,7 @@ def _may_expose_purge(change: RecordChange[policy_pb2.PolicySpec]) -> bool:
 
 def _get_updater_inputs(spec: policy_pb2.PolicySpec) -> tuple[object, ...]:
     """Returns the parts of a policy that decide which updater wins. An enforced version suppresses removals."""
-    fields = [
-        field
-        for field in list_declared_fields(spec)
-        if field.name in (UPDATER_FIELD, VERSION_FIELD)
-    ]
+    fields = [field for field in list_declared_fields(spec) if field.name in (UPDATER_FIELD, VERSION_FIELD)]
     updaters = [spec.components[field.component].updater for field in fields]
     return fields, updaters, set(spec.tags), spec.priority, spec.enforced
 

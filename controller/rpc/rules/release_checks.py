@@ -35,9 +35,7 @@ def _check_edit(change: RecordChange[ArtifactSpec]) -> None:
     if change.old is None:
         return
     identity, contents = _immutable_fields(change.new_value)
-    old_releases = (
-        _immutable_fields(sibling.body()) for sibling in change.before.siblings(change.key)
-    )
+    old_releases = (_immutable_fields(sibling.body()) for sibling in change.before.siblings(change.key))
     if not any(
         old_identity == identity and old_contents.items() <= contents.items()
         for old_identity, old_contents in old_releases
@@ -58,14 +56,10 @@ def _check_version(change: RecordChange[ArtifactSpec], supply_policy: AdmissionP
         claim = index.claim(domain, version, new.component)
         active_artifacts = supply_policy.release_artifacts(domain, version, new.component)
         existing_claims = (
-            [claim]
-            if claim is not None
-            else [artifact.claim for artifact in active_artifacts or declared_artifacts]
+            [claim] if claim is not None else [artifact.claim for artifact in active_artifacts or declared_artifacts]
         )
         if existing_claims and all(existing.digest != new.digest for existing in existing_claims):
-            raise WrongState(
-                f"{existing_claims[0]}; {_IMMUTABILITY_HINT}", domain=existing_claims[0].domain
-            )
+            raise WrongState(f"{existing_claims[0]}; {_IMMUTABILITY_HINT}", domain=existing_claims[0].domain)
         for other in declared_artifacts:
             if other.claim.digest == new.digest and not _platforms_match(other.write.body(), new):
                 raise WrongState(
@@ -91,12 +85,8 @@ def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: Admission
         for artifact in release
     )
     is_forced = getattr(change.request, "force", False)
-    if not (is_forced or has_copy) and (
-        use := find_release_use(change.after.state, change.nodes, claim)
-    ):
-        raise WrongState(
-            f"{name} is in use: {use}; use the force option to delete it anyway", subject=name
-        )
+    if not (is_forced or has_copy) and (use := find_release_use(change.after.state, change.nodes, claim)):
+        raise WrongState(f"{name} is in use: {use}; use the force option to delete it anyway", subject=name)
 
 
 def _record_claim(change: RecordChange, spec: ArtifactSpec) -> None:

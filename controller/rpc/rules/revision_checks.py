@@ -14,16 +14,12 @@ from souverix.v1 import policy_pb2
 
 def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory:
     """Returns the policy's history as it was before the change."""
-    return read_policy_history(
-        change.before, change.key.domain, change.key.subject.partition("/")[2]
-    )
+    return read_policy_history(change.before, change.key.domain, change.key.subject.partition("/")[2])
 
 
 def check_pause(change: RecordChange[policy_pb2.PolicySpec]) -> None:
     """Raises `ManualChangeProtected` if an edit would lift a user's pause by removing the strategy."""
-    if change.new is not None and (
-        problem := describe_unstaged_hold(history_before(change), change.new)
-    ):
+    if change.new is not None and (problem := describe_unstaged_hold(history_before(change), change.new)):
         raise ManualChangeProtected(problem, subject=get_resource_name(*change.key[:2]))
 
 

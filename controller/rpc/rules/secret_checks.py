@@ -27,9 +27,7 @@ def check_domains(change: RecordChange) -> None:
     Retired and unknown domains are allowed, because a site that has moved keeps the secrets of its former domain.
     """
     tree, target_domain = change.after.state.authority, change.key.domain
-    for field_path, ciphertext in sorted(
-        _collect_secrets(change.new) - _collect_secrets(change.old)
-    ):
+    for field_path, ciphertext in sorted(_collect_secrets(change.new) - _collect_secrets(change.old)):
         domain = parse_key_domain(parse_key_name(ciphertext))
         is_related = tree.is_within(target_domain, domain) or tree.is_within(domain, target_domain)
         if domain in tree.records and not is_related:
@@ -57,13 +55,9 @@ def check_recovery_mode(change: RecordChange) -> None:
     During recovery, the encryption key may still be known to a controller that has been excluded from the federation.
     """
     secrets = _collect_secrets(change.new)
-    if secrets and any(
-        parse_key_name(ciphertext) for _, ciphertext in secrets - _collect_secrets(change.old)
-    ):
+    if secrets and any(parse_key_name(ciphertext) for _, ciphertext in secrets - _collect_secrets(change.old)):
         proposal = change.after
-        recovery.require_not_recovering(
-            proposal.state, proposal.identity, "accept new domain secrets"
-        )
+        recovery.require_not_recovering(proposal.state, proposal.identity, "accept new domain secrets")
 
 
 def record_secrets(change: RecordChange) -> None:
@@ -76,7 +70,5 @@ def record_secrets(change: RecordChange) -> None:
 def _collect_secrets(spec: Message | None) -> set[tuple[SecretPath, str]]:
     if spec is None or PREFIX.encode() not in spec.SerializeToString():
         return set()
-    documents = (
-        struct_to_document(configuration) for _, configuration in find_configurations(spec)
-    )
+    documents = (struct_to_document(configuration) for _, configuration in find_configurations(spec))
     return {secret for document in documents for secret in iter_secrets(document)}

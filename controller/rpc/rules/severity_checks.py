@@ -8,11 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from controller.fleet.desired.release_review import (
-    ReviewedRelease,
-    requested_versions,
-    resolve_releases,
-)
+from controller.fleet.desired.release_review import ReviewedRelease, requested_versions, resolve_releases
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import release_contents, select_sbom
@@ -59,9 +55,7 @@ def check_versions(change: RecordChange[Any]) -> None:
         return
     supply_policy, domain = _supply_policy(change), change.key.domain
     # Any of the conflicting values may be in effect somewhere.
-    existing_specs = [
-        sibling.body() for sibling in change.before.siblings(change.key) if change.old is not None
-    ]
+    existing_specs = [sibling.body() for sibling in change.before.siblings(change.key) if change.old is not None]
     if change.key.aspect == POLICY:
         history = history_before(change)
         is_undo = isinstance(change.request, rollout_pb2.ControlRolloutRequest)
@@ -76,9 +70,7 @@ def check_versions(change: RecordChange[Any]) -> None:
     _check_releases(change, resolve_releases(supply_policy, domain, versions))
 
 
-def _check_releases(
-    change: RecordChange, releases: Iterable[ReviewedRelease], suffix: str = ""
-) -> None:
+def _check_releases(change: RecordChange, releases: Iterable[ReviewedRelease], suffix: str = "") -> None:
     """Raises `SeverityLimitExceeded` if a release failed its vulnerability review, appending `suffix` to the message.
 
     Raises `ReviewNeeded` if any release has not been reviewed yet.
@@ -88,9 +80,7 @@ def _check_releases(
         if release not in change.reviews:
             unreviewed.append(release)
         elif reason := change.reviews[release]:
-            raise SeverityLimitExceeded(
-                reason + suffix, domain=release.domain, artifact=release.artifact
-            )
+            raise SeverityLimitExceeded(reason + suffix, domain=release.domain, artifact=release.artifact)
     if unreviewed:
         raise ReviewNeeded(unreviewed)
 
@@ -107,12 +97,9 @@ def _sbom_references(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
 def _has_severity_limit(change: RecordChange) -> bool:
     domain = change.key.domain
     return change.memoize(
-        (_has_severity_limit, domain),
-        lambda: has_severity_limit(effective_policy(change.after, domain)),
+        (_has_severity_limit, domain), lambda: has_severity_limit(effective_policy(change.after, domain))
     )
 
 
 def _supply_policy(change: RecordChange) -> AdmissionPolicy:
-    return change.memoize(
-        _supply_policy, lambda: AdmissionPolicy(change.after, change.after.wall_ms)
-    )
+    return change.memoize(_supply_policy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))

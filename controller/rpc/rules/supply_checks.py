@@ -21,9 +21,7 @@ def check_versions(change: RecordChange[StateDeclaration]) -> None:
     old_versions = get_declared_versions(old) if old is not None else {}
     for declared, version in get_declared_versions(new).items() if new is not None else ():
         component = declared.component
-        if old_versions.get(declared) != version and not supply_policy.admits(
-            domain, version, component
-        ):
+        if old_versions.get(declared) != version and not supply_policy.admits(domain, version, component):
             coverage = supply_policy.coverage(domain, version, component)
             raise NotVerified(
                 f"the supply policy of domain {domain} admits only verified software: {coverage.message}",
@@ -34,6 +32,4 @@ def check_versions(change: RecordChange[StateDeclaration]) -> None:
 
 
 def _supply_policy(change: RecordChange) -> AdmissionPolicy:
-    return change.memoize(
-        AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms)
-    )
+    return change.memoize(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))

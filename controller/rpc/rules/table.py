@@ -17,10 +17,7 @@ from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.state_view import StateView, exists
-from controller.replica.node_rules import (
-    Permissions,
-    check_autonomy,
-)
+from controller.replica.node_rules import Permissions, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.rules import (
@@ -145,9 +142,7 @@ def _build_rule(aspect: Aspect) -> AdmissionRule:
     options = aspect.options.write
     names = (aspect_pb2.Permission.Name(permission) for permission in options.autonomy)
     permissions = tuple(AutonomyPermission[name.removeprefix("PERMISSION_")] for name in names)
-    return AdmissionRule(
-        Role(options.role), permissions, CHECKS.get(aspect, ()), options.collection
-    )
+    return AdmissionRule(Role(options.role), permissions, CHECKS.get(aspect, ()), options.collection)
 
 
 #: Admission rules by aspect. Creating or deleting a resource triggers the rules for all aspects of its collection.
@@ -198,10 +193,7 @@ class AdmissionChecker:
         for key in dict.fromkeys(_iter_changed_keys(proposal, state_before)):
             rule = RULES[key.aspect]
             self._require_role(rule.role, key, proposal)
-            old, new = (
-                _read_live_value(state_before, key, rule),
-                _read_live_value(proposal, key, rule),
-            )
+            old, new = (_read_live_value(state_before, key, rule), _read_live_value(proposal, key, rule))
             if old is None and new is None:
                 check_autonomy(context, rule.permissions, key.domain)
                 continue
@@ -229,9 +221,7 @@ class AdmissionChecker:
             # A new domain is not in the tree until it is committed, so authorize against its parent.
             domain = DOMAIN_SPEC.require(proposal, domain, key.subject).parent
         if (role, domain) not in self._granted_roles:
-            action = (
-                f"{method_for_request(self._request)} (writing the {key.aspect} of {key.subject})"
-            )
+            action = f"{method_for_request(self._request)} (writing the {key.aspect} of {key.subject})"
             self._authorizer.require(role, action, self._caller, domain)
             self._granted_roles.add((role, domain))
 
@@ -245,8 +235,7 @@ def _iter_changed_keys(proposal: Proposal, state_before: ProposalSnapshot) -> It
     moved_nodes = {
         (target_domain, key.subject)
         for key in state_before.replaced
-        if key.aspect == PLACEMENT
-        and (target_domain := PLACEMENT.require(proposal, *key[:2]).domain) != key.domain
+        if key.aspect == PLACEMENT and (target_domain := PLACEMENT.require(proposal, *key[:2]).domain) != key.domain
     }
     for key in state_before.replaced:
         if key[:2] not in moved_nodes:

@@ -16,9 +16,7 @@ from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
 from souverix.internal.v1.facts_pb2 import Genesis
 
 
-async def open_bundle(
-    file: BinaryIO, state: FederationState, parent: ParentSection | None
-) -> BundleReader:
+async def open_bundle(file: BinaryIO, state: FederationState, parent: ParentSection | None) -> BundleReader:
     """Opens a bundle whose signing key chains to a key in `state`, the configured key of `parent`, or the root key.
 
     Raises `InvalidBundle`, `OSError`.

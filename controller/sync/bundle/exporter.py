@@ -125,10 +125,7 @@ class BundleExporter:
             await self._put_payload(payload.digest)
         await self._put_sboms()
         selection = BundleSelection(
-            self._replica.state,
-            peer.scope.is_sent,
-            self._options.peer_positions,
-            peer.scope.needs_arrival_times,
+            self._replica.state, peer.scope.is_sent, self._options.peer_positions, peer.scope.needs_arrival_times
         )
         state_report = self._build_state_report()
         if not (peer.is_parent or peer is AUDITOR_PEER):
@@ -169,9 +166,7 @@ class BundleExporter:
         report = StateReport(
             known_aspects=report.known_aspects,
             digests=[digest for digest in report.digests if get_section(digest) not in omitted],
-            verdicts=[
-                verdict for verdict in report.verdicts if get_section(verdict) not in omitted
-            ],
+            verdicts=[verdict for verdict in report.verdicts if get_section(verdict) not in omitted],
         )
         await asyncio.to_thread(self._writer.put_state_report, report)
         for verdict in report.verdicts:
@@ -193,9 +188,7 @@ class BundleExporter:
             with suppress(BlobStoreError):
                 for digest in dict.fromkeys(sbom.chunks):
                     data = await self._blobs.get(digest)
-                    chunk = sync_pb2.Chunk(
-                        digest=digest, data=data, domain=sbom.domain, sbom=sbom.digest
-                    )
+                    chunk = sync_pb2.Chunk(digest=digest, data=data, domain=sbom.domain, sbom=sbom.digest)
                     await asyncio.to_thread(self._writer.put_blob, chunk)
 
     async def _write(self, runs: Sequence[event_pb2.Run]) -> None:
@@ -219,9 +212,7 @@ class BundleExporter:
                 state, BLOBS, run.stream.domain, peer_domain
             ):
                 continue
-            for chunk_claim in (
-                claim for chunks in get_referenced_chunks(run).values() for claim in chunks
-            ):
+            for chunk_claim in (claim for chunks in get_referenced_chunks(run).values() for claim in chunks):
                 if chunk_claim in self._listed_blobs:
                     continue
                 self._listed_blobs.add(chunk_claim)
@@ -235,18 +226,11 @@ class BundleExporter:
 
 @asynccontextmanager
 async def open_exporter(
-    replica: Replica,
-    blobs: BlobStore,
-    payloads: Payloads,
-    signer: Signer,
-    options: ExportOptions,
-    directory: Path,
+    replica: Replica, blobs: BlobStore, payloads: Payloads, signer: Signer, options: ExportOptions, directory: Path
 ) -> AsyncIterator[BundleExporter]:
     """Yields an exporter that writes to a temporary subdirectory of `directory`, which is deleted on exit."""
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
-    export_directory = Path(
-        await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory)
-    )
+    export_directory = Path(await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory))
     try:
         yield BundleExporter(replica, blobs, payloads, signer, options, export_directory)
     finally:
@@ -256,9 +240,7 @@ async def open_exporter(
 def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bundle_pb2.Manifest:
     state, scope = replica.state, options.peer.scope
     controller = replica.config.controller
-    endorsements = collect_endorsements(
-        state.keys, KeyName(controller.id, controller.domain, key_id)
-    )
+    endorsements = collect_endorsements(state.keys, KeyName(controller.id, controller.domain, key_id))
     manifest = bundle_pb2.Manifest(
         set_id=uuid.uuid4().hex,
         exporter=controller.id,
@@ -269,14 +251,10 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         incarnation=without_placeholder(replica.incarnation),
         held=stream_positions(state, scope.is_accepted),
         key_endorsements=endorsements,
-        genesis=find_later_genesis(
-            state, endorsements[-1].signer_key_id if endorsements else key_id
-        ),
+        genesis=find_later_genesis(state, endorsements[-1].signer_key_id if endorsements else key_id),
         rejected_versions=options.rejected_versions,
         root_chain=state.keys.roots.successions,
-        payload_owners=[
-            bundle_pb2.PayloadOwner(**owner._asdict()) for owner in options.payloads.owners
-        ],
+        payload_owners=[bundle_pb2.PayloadOwner(**owner._asdict()) for owner in options.payloads.owners],
         images=options.payloads.images,
         feed_packs=options.payloads.feed_packs,
     )
@@ -296,9 +274,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
             manifest.acknowledged_upstream.add(
                 durable_at=domain,
                 positions=[
-                    sync_pb2.StreamPosition(
-                        stream=stream_to_message(stream_id), sequence=last_sequence
-                    )
+                    sync_pb2.StreamPosition(stream=stream_to_message(stream_id), sequence=last_sequence)
                     for stream_id, last_sequence in sorted(subtree_positions.items())
                 ],
             )

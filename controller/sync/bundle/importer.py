@@ -48,12 +48,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_succession import RootChainMismatch
 from federation.sync.bundle_forks import BundleForkDetector
-from federation.sync.bundles import (
-    BundleChecker,
-    RunStatus,
-    SecondPassVerifier,
-    clamp_peer_positions,
-)
+from federation.sync.bundles import BundleChecker, RunStatus, SecondPassVerifier, clamp_peer_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
@@ -192,9 +187,7 @@ class BundleImporter:
         self._has_state_listings = False
         self._state = replica.state if dry_run is None else dry_run.state
 
-    async def run(
-        self, path: Path, before_applying: BeforeApplying | None = None
-    ) -> controller_pb2.ImportResult:
+    async def run(self, path: Path, before_applying: BeforeApplying | None = None) -> controller_pb2.ImportResult:
         """Verifies and imports a volume.
 
         `before_applying` is awaited once a volume from the parent is known to be valid and new, before any of it is
@@ -224,9 +217,7 @@ class BundleImporter:
                 await self._record_incomplete(peer)
                 return result
             if peer.is_parent:
-                owners = (
-                    ContentClaim(owner.domain, owner.digest) for owner in manifest.payload_owners
-                )
+                owners = (ContentClaim(owner.domain, owner.digest) for owner in manifest.payload_owners)
                 await self._blobs.owners.uploaded.add(owners)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
                 self.phase, self.bytes_processed = controller_pb2.IMPORT_PHASE_APPLYING, 0
@@ -252,34 +243,21 @@ class BundleImporter:
             await self._verify_state(reader)
         if peer.is_parent:
             completed_digests = {
-                payload.digest
-                for payload in manifest.payloads
-                if payload.offset + payload.length == payload.size_bytes
+                payload.digest for payload in manifest.payloads if payload.offset + payload.length == payload.size_bytes
             }
-            self.feed_packs = [
-                digest for digest in manifest.feed_packs if digest in completed_digests
-            ]
+            self.feed_packs = [digest for digest in manifest.feed_packs if digest in completed_digests]
         return result
 
-    async def _record_incomplete(
-        self, peer: BundlePeer, forked_streams: Iterable[StreamId] = ()
-    ) -> None:
+    async def _record_incomplete(self, peer: BundlePeer, forked_streams: Iterable[StreamId] = ()) -> None:
         await asyncio.to_thread(
-            self._ledger.record_incomplete_bundle,
-            peer.controller,
-            self._now_ms,
-            set(forked_streams),
+            self._ledger.record_incomplete_bundle, peer.controller, self._now_ms, set(forked_streams)
         )
 
     async def _verify_state(self, reader: BundleReader) -> None:
         """Compares the state with the exporter's, unless earlier volumes are missing or a newer bundle was imported."""
         manifest, verifier = reader.manifest, self._verifier
         first_missing = next(self._iter_missing_volumes(manifest), manifest.volume)
-        if (
-            verifier is None
-            or first_missing < manifest.volume
-            or not self._ledger.is_newest(manifest)
-        ):
+        if verifier is None or first_missing < manifest.volume or not self._ledger.is_newest(manifest):
             return
         if self._state_report is not None:
             await verifier.on_bundle_report(manifest, self._state_report)
@@ -311,8 +289,7 @@ class BundleImporter:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_WRONG_AUDIENCE",
-                f"the bundle was exported for {manifest.audience[:63]!r}, but this controller is "
-                f"{controller.id}",
+                f"the bundle was exported for {manifest.audience[:63]!r}, but this controller is {controller.id}",
             )
         peer = get_bundle_peer(self._replica.config, self._state, manifest.exporter)
         if peer.domain and manifest.exporter_domain != peer.domain:
@@ -355,21 +332,14 @@ class BundleImporter:
         own_domain = self._replica.config.controller.domain
         state = self._state
         timestamps = [
-            state.term_start_timestamps.get(domain, 0)
-            for domain in state.authority.get_path(own_domain) or ()
+            state.term_start_timestamps.get(domain, 0) for domain in state.authority.get_path(own_domain) or ()
         ]
         return max(
-            self._now_ms,
-            self._ledger.get_latest_create_time_ms(manifest),
-            hlc_to_ms(max(timestamps, default=0)),
+            self._now_ms, self._ledger.get_latest_create_time_ms(manifest), hlc_to_ms(max(timestamps, default=0))
         )
 
     async def _verify(
-        self,
-        reader: BundleReader,
-        peer: BundlePeer,
-        checker: BundleChecker,
-        fork_detector: BundleForkDetector | None,
+        self, reader: BundleReader, peer: BundlePeer, checker: BundleChecker, fork_detector: BundleForkDetector | None
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and checks it against the log, without applying its events."""
         manifest = reader.manifest
@@ -382,12 +352,8 @@ class BundleImporter:
         )
         contents, has_new_sbom = reader.contents(self._private_key), False
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
-            sboms = [
-                ContentClaim(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom
-            ]
-            has_new_sbom = has_new_sbom or bool(
-                sboms and await find_missing_chunks(self._blobs, sboms)
-            )
+            sboms = [ContentClaim(chunk.domain, chunk.digest) for chunk in content.values if chunk.sbom]
+            has_new_sbom = has_new_sbom or bool(sboms and await find_missing_chunks(self._blobs, sboms))
             if content.HasField("state_report"):
                 self._state_report = content.state_report
             self._has_state_listings |= bool(content.state_listings)
@@ -407,9 +373,7 @@ class BundleImporter:
             self.bytes_processed = reader.read_bytes
         if fork_detector is not None:
             await repair_forks(self._replica, fork_detector, peer.controller)
-            if fork_detector.needs_full_bundle and (
-                peer.is_parent or manifest.volume == manifest.volumes
-            ):
+            if fork_detector.needs_full_bundle and (peer.is_parent or manifest.volume == manifest.volumes):
                 await self._record_incomplete(peer, fork_detector.unresolved)
                 raise full_bundle_required_error(peer.controller)
             if unresolved := fork_detector.unresolved:
@@ -417,27 +381,19 @@ class BundleImporter:
                 raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
             self._is_incomplete = fork_detector.is_incomplete
             self._resend_after = fork_detector.resend_after
-            self._rejected_forks, self._skipped_streams = (
-                fork_detector.rejected,
-                fork_detector.skipped,
-            )
+            self._rejected_forks, self._skipped_streams = (fork_detector.rejected, fork_detector.skipped)
         gaps = (
             gap
             for gap in checker.missing.values()
-            if gap.stream not in self._skipped_streams
-            and not is_stream_full(self._state, gap.stream)
+            if gap.stream not in self._skipped_streams and not is_stream_full(self._state, gap.stream)
         )
         for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
-                stream=stream_to_message(gap.stream),
-                first_sequence=gap.first_sequence,
-                last_sequence=gap.last_sequence,
+                stream=stream_to_message(gap.stream), first_sequence=gap.first_sequence, last_sequence=gap.last_sequence
             )
         result.payloads.extend(await self._stat_payloads(manifest))
         result.feed_packs.extend(manifest.feed_packs)
-        result.missing_volumes.extend(
-            islice(self._iter_missing_volumes(manifest), MAX_REPORTED_GAPS)
-        )
+        result.missing_volumes.extend(islice(self._iter_missing_volumes(manifest), MAX_REPORTED_GAPS))
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
         if result.missing or any(payload.stored_bytes < part.offset for part, payload in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
@@ -472,9 +428,7 @@ class BundleImporter:
             payloads.append(payload)
         return payloads
 
-    async def _store_payload(
-        self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
-    ) -> None:
+    async def _store_payload(self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart) -> None:
         """Stores one part of a payload. The digest is verified when the last part arrives.
 
         Advisory packs are only cached. Other payloads are stored permanently.
@@ -550,9 +504,7 @@ class BundleImporter:
                 if self._dry_run is None:
                     await self._store_blobs(content, scope)
                 accepted_runs = (
-                    run
-                    for run in content.runs
-                    if stream_from_message(run.stream) not in self._skipped_streams
+                    run for run in content.runs if stream_from_message(run.stream) not in self._skipped_streams
                 )
                 for runs in _batch_runs(accepted_runs, self._is_awaiting_key):
                     limit = 1 if self._is_awaiting_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
@@ -584,29 +536,21 @@ class BundleImporter:
         state = self._state
         verified_runs = []
         for run in runs:
-            last_received = max(
-                state.received(stream_from_message(run.stream)), run.first_sequence - 1
-            )
+            last_received = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
             if run.seal.sequence > last_received or not scope.is_unambiguous(run.stream.domain):
-                verified_runs.append(
-                    (run, second_pass.verify_run(run), run.seal.sequence - last_received)
-                )
+                verified_runs.append((run, second_pass.verify_run(run), run.seal.sequence - last_received))
 
         def receive(proposal: Proposal) -> list[_RunResult]:
             return [
                 _RunResult(
-                    stream_from_message(run.stream),
-                    receive_on_link(proposal, scope, run, verification),
-                    new_events,
+                    stream_from_message(run.stream), receive_on_link(proposal, scope, run, verification), new_events
                 )
                 for run, verification, new_events in verified_runs
             ]
 
         return await (self._dry_run or self._replica.journal()).submit(receive)
 
-    async def _wait_for_oldest(
-        self, in_flight: deque[_ProposalTask], result: controller_pb2.ImportResult
-    ) -> None:
+    async def _wait_for_oldest(self, in_flight: deque[_ProposalTask], result: controller_pb2.ImportResult) -> None:
         """Waits for the oldest in-flight proposal and adds its counts to `result`.
 
         Raises the proposal's error.
@@ -662,9 +606,7 @@ class BundleImporter:
         result.events_acknowledged = sum(own_positions.values())
         await durability.advance(manifest.exporter_domain, positions)
         for upstream_ack in manifest.acknowledged_upstream:
-            await durability.advance(
-                upstream_ack.durable_at, clamp_peer_positions(upstream_ack.positions, state)
-            )
+            await durability.advance(upstream_ack.durable_at, clamp_peer_positions(upstream_ack.positions, state))
         await asyncio.to_thread(
             self._ledger.record_import,
             manifest,
@@ -675,14 +617,10 @@ class BundleImporter:
             key_id,
         )
         if self._is_incomplete:
-            await asyncio.to_thread(
-                self._ledger.record_incomplete_bundle, manifest.exporter, self._now_ms
-            )
+            await asyncio.to_thread(self._ledger.record_incomplete_bundle, manifest.exporter, self._now_ms)
 
 
-def _build_run_error(
-    status: RunStatus, peer: BundlePeer, stream: StreamId, details: str = ""
-) -> ServiceError:
+def _build_run_error(status: RunStatus, peer: BundlePeer, stream: StreamId, details: str = "") -> ServiceError:
     reason, message = _RUN_ERRORS[status]
     return ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
@@ -701,9 +639,7 @@ def _build_interrupted_error() -> ServiceError:
     )
 
 
-async def _drain_proposals(
-    in_flight: Iterable[_ProposalTask], result: controller_pb2.ImportResult
-) -> None:
+async def _drain_proposals(in_flight: Iterable[_ProposalTask], result: controller_pb2.ImportResult) -> None:
     """Waits for all in-flight proposals, and adds the counts of the successful ones to `result`."""
     for task in in_flight:
         await asyncio.wait({task})

@@ -47,9 +47,7 @@ _IMPORT_FIELDS = FieldMask(
 )
 
 #: The fields about an unfinished import. Only the last leader knows their current values.
-_PROGRESS_FIELDS = FieldMask(
-    paths=["partial_import_counter", "imported_volumes", "incomplete_bundle_time"]
-)
+_PROGRESS_FIELDS = FieldMask(paths=["partial_import_counter", "imported_volumes", "incomplete_bundle_time"])
 
 
 class BundleLedger:
@@ -71,9 +69,7 @@ class BundleLedger:
         """Returns a peer's ledger entry, or None if no bundles have been exchanged with it."""
         return self._load_peers().get(controller)
 
-    def acknowledged_positions(
-        self, controller: str, state: FederationState
-    ) -> dict[StreamId, int]:
+    def acknowledged_positions(self, controller: str, state: FederationState) -> dict[StreamId, int]:
         """Returns the stream positions that a peer has acknowledged, capped at the local log's positions."""
         peer = self._load_peers().get(controller)
         return {} if peer is None else clamp_peer_positions(peer.held, state)
@@ -157,9 +153,7 @@ class BundleLedger:
         self._get_or_create_peer(manifest.exporter).partial_import_counter = manifest.counter
         self._save()
 
-    def record_incomplete_bundle(
-        self, controller: str, now_ms: int, forked_streams: Collection[StreamId] = ()
-    ) -> None:
+    def record_incomplete_bundle(self, controller: str, now_ms: int, forked_streams: Collection[StreamId] = ()) -> None:
         """Records that a peer's bundle lacked earlier data, until the next successful import.
 
         The peer's acknowledgements of `forked_streams` are forgotten, so that the next export has the local version.
@@ -167,9 +161,7 @@ class BundleLedger:
         """
         peer = self._get_or_create_peer(controller)
         peer.incomplete_bundle_time.FromMilliseconds(now_ms)
-        held = [
-            each for each in peer.held if stream_from_message(each.stream) not in forked_streams
-        ]
+        held = [each for each in peer.held if stream_from_message(each.stream) not in forked_streams]
         del peer.held[:]
         peer.held.extend(held)
         self._save()
@@ -197,14 +189,10 @@ class BundleLedger:
         imports = [(each.imported_incarnation, each.imported_counter) for each in (other, peer)]
         for fields, (offered, known) in ((_EXPORT_FIELDS, exports), (_IMPORT_FIELDS, imports)):
             if offered > known:
-                fields.MergeMessage(
-                    other, peer, replace_message_field=True, replace_repeated_field=True
-                )
+                fields.MergeMessage(other, peer, replace_message_field=True, replace_repeated_field=True)
                 if fields is _IMPORT_FIELDS:
                     del peer.stored_payloads[:]  # The peer may have deleted them since.
-        _PROGRESS_FIELDS.MergeMessage(
-            other, peer, replace_message_field=True, replace_repeated_field=True
-        )
+        _PROGRESS_FIELDS.MergeMessage(other, peer, replace_message_field=True, replace_repeated_field=True)
         self._save()
 
     def record_import(
@@ -222,9 +210,7 @@ class BundleLedger:
         to the point at which they forked. `key_id` is the key that signed the bundle.
         """
         peer = self._get_or_create_peer(manifest.exporter)
-        peer_positions = {
-            stream_from_message(position.stream): position.sequence for position in peer.held
-        }
+        peer_positions = {stream_from_message(position.stream): position.sequence for position in peer.held}
         version = manifest.incarnation, manifest.counter
         if version > (peer.imported_incarnation, peer.imported_counter) or (
             manifest.create_time.ToMilliseconds() > peer.imported_create_time.ToMilliseconds()

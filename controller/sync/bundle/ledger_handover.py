@@ -58,10 +58,7 @@ class LedgerHandover:
             entry = self.ledger.summarize(peer)
             await self._replica.log.put_record(leadership, name, entry.SerializeToString())
         except (JournalClosed, LogError) as error:
-            _log.warning(
-                "failed to persist a record for the next leader",
-                extra={"record": name, "error": str(error)},
-            )
+            _log.warning("failed to persist a record for the next leader", extra={"record": name, "error": str(error)})
 
     async def _load(self, peer: str) -> Leadership:
         token = self._replica.journal().fencing_token

@@ -26,9 +26,7 @@ from controller.sync.log_search import search_log
 from federation.errors import PeerError
 from federation.events.identifiers import StreamId
 from federation.sync.bundle_forks import BundleForkDetector, plan_bundle_truncations
-from federation.sync.fork_search import (
-    ForkResult,
-)
+from federation.sync.fork_search import ForkResult
 from federation.sync.link_scope import LinkScope
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import bundle_pb2, event_pb2
@@ -53,9 +51,7 @@ async def repair_forks(replica: Replica, fork_detector: BundleForkDetector, peer
             if isinstance(request, int):
                 [reply] = await replica.read_commits(request, 1)
             else:
-                reply = (
-                    await replica.journal().submit(partial(adopt, run=request, peer=peer))
-                ).value
+                reply = (await replica.journal().submit(partial(adopt, run=request, peer=peer))).value
     except StopIteration as done:
         result: ForkResult = done.value
     except PeerError as error:
@@ -75,9 +71,7 @@ async def drop_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -
         await _truncate(replica, streams, manifest.exporter)
 
 
-async def require_no_repair(
-    replica: Replica, scope: LinkScope, manifest: bundle_pb2.Manifest
-) -> None:
+async def require_no_repair(replica: Replica, scope: LinkScope, manifest: bundle_pb2.Manifest) -> None:
     """Raises `ServiceError` if a parent's bundle would start a repair of the log, which a dry run cannot follow."""
     fork_detector = BundleForkDetector(scope, replica.incarnation)
     await search_log(replica, fork_detector.start(manifest.held, ()))
@@ -89,18 +83,12 @@ async def require_no_repair(
         )
 
 
-async def _find_rejected_forks(
-    replica: Replica, manifest: bundle_pb2.Manifest
-) -> dict[StreamId, event_pb2.Seal]:
+async def _find_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -> dict[StreamId, event_pb2.Seal]:
     """Returns the last event to keep in each local stream fork that the parent has rejected."""
     try:
-        return await search_log(
-            replica, plan_bundle_truncations(replica.state, manifest.rejected_versions)
-        )
+        return await search_log(replica, plan_bundle_truncations(replica.state, manifest.rejected_versions))
     except PeerError as error:
-        raise _chain_conflict_error(
-            f"failed to import the bundle from {manifest.exporter}: {error}"
-        ) from error
+        raise _chain_conflict_error(f"failed to import the bundle from {manifest.exporter}: {error}") from error
 
 
 def full_bundle_required_error(peer: str) -> ServiceError:
@@ -123,16 +111,11 @@ async def _start_incarnation(replica: Replica, lost_incarnation: str, peer: str)
     except PeerError as error:
         raise _chain_conflict_error(f"failed to import the bundle: {error}") from error
     except JournalClosed:
-        _raise_log_rolled_back(
-            "the exporter has events from this controller that are missing from the local log"
-        )
+        _raise_log_rolled_back("the exporter has events from this controller that are missing from the local log")
 
 
 async def _truncate(
-    replica: Replica,
-    streams: dict[StreamId, event_pb2.Seal],
-    peer: str,
-    adopted_offset: int | None = None,
+    replica: Replica, streams: dict[StreamId, event_pb2.Seal], peer: str, adopted_offset: int | None = None
 ) -> NoReturn:
     """Truncates forked streams, and raises an error that asks for the bundle to be imported again."""
     journal = replica.journal()
@@ -142,15 +125,12 @@ async def _truncate(
             await journal.submit(lambda proposal: truncate(proposal, streams, peer, adopted_offset))
     except PeerError as error:
         raise _chain_conflict_error(f"failed to import the bundle from {peer}: {error}") from error
-    _raise_log_rolled_back(
-        "the bundle contains a different fork of an event stream, which replaces the local fork"
-    )
+    _raise_log_rolled_back("the bundle contains a different fork of an event stream, which replaces the local fork")
 
 
 def _raise_log_rolled_back(reason: str) -> NoReturn:
     raise ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
         "LOG_ROLLED_BACK",
-        f"log rollback detected: {reason}. The log is being repaired; import the bundle again in a "
-        "few seconds",
+        f"log rollback detected: {reason}. The log is being repaired; import the bundle again in a few seconds",
     )

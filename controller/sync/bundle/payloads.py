@@ -38,14 +38,10 @@ class PayloadSelection:
 
 def collect_payload_digests(contents: Iterable[ReleaseContent]) -> set[str]:
     """Returns the digests of all payloads in `contents`."""
-    return {
-        digest for content in contents for digest in get_required_payloads(content.platform_content)
-    }
+    return {digest for content in contents for digest in get_required_payloads(content.platform_content)}
 
 
-def select_images(
-    contents: Iterable[ReleaseContent], selection: PayloadSelection
-) -> list[release_pb2.ImagePayloads]:
+def select_images(contents: Iterable[ReleaseContent], selection: PayloadSelection) -> list[release_pb2.ImagePayloads]:
     """Returns the container images in `contents` that have at least one payload listed in `selection`."""
     selected_digests = {payload.digest for payload in (*selection.included, *selection.missing)}
     images = {
@@ -62,10 +58,7 @@ def select_images(
 
 
 async def select_payloads(
-    payloads: Payloads,
-    needed_digests: Collection[str],
-    requested: Collection[str],
-    excluded: Collection[str],
+    payloads: Payloads, needed_digests: Collection[str], requested: Collection[str], excluded: Collection[str]
 ) -> PayloadSelection:
     """Selects the payloads to export.
 
@@ -82,19 +75,13 @@ async def select_payloads(
     selection, may_fetch = PayloadSelection(), True
     for digest in sorted({*requested, *needed_digests} - set(excluded)):
         payload = await payloads.stat(digest)
-        if (
-            may_fetch
-            and digest in needed_digests
-            and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT
-        ):
+        if may_fetch and digest in needed_digests and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT:
             may_fetch = await _try_fetch(payloads, digest)
             payload = await payloads.stat(digest)
         if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT and payload.size_bytes:
             selection.included.append(payload)
         elif digest in requested:
-            raise NotFound(
-                f"payload {digest} is not stored at this controller; upload it first", digest=digest
-            )
+            raise NotFound(f"payload {digest} is not stored at this controller; upload it first", digest=digest)
         else:
             selection.missing.append(payload)
     return selection

@@ -62,9 +62,7 @@ class BundlePeer:
 AUDITOR_PEER = BundlePeer(AUDITORS, "", AuditScope())
 
 
-def get_bundle_peer(
-    config: ControllerConfig, state: FederationState, controller: str
-) -> BundlePeer:
+def get_bundle_peer(config: ControllerConfig, state: FederationState, controller: str) -> BundlePeer:
     """Returns the peer with a controller ID. Raises `NotFound`, or `WrongState` for a retired or revoked child."""
     scope = get_link_scope(config, state, controller)
     if scope.peer_role is PeerRole.CHILD and (
@@ -92,7 +90,4 @@ def reject_indirect_descendant(config: ControllerConfig, state: FederationState,
     hops = hops_between(tree, own_domain, domain)
     if len(hops) > 1 and tree.is_within(domain, own_domain):
         parent, child, _ = hops[-1]
-        raise NotFound(
-            f"{child} syncs only with its parent, {parent}; run this command there",
-            controller=child,
-        )
+        raise NotFound(f"{child} syncs only with its parent, {parent}; run this command there", controller=child)

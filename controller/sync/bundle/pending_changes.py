@@ -37,9 +37,9 @@ _LOCAL_COLLECTIONS: Final = ("nodes", "relationships")
 
 #: Collections that also affect the descendant domains. "revisions" and "stops" contain decisions about rollouts.
 _INHERITED_COLLECTIONS: Final = tuple(
-    {aspect.options.write.collection for aspect in DECLARED}.union(
-        ("revocations", "revisions", "stops")
-    ).difference(("", "commands", *_LOCAL_COLLECTIONS))
+    {aspect.options.write.collection for aspect in DECLARED}.union(("revocations", "revisions", "stops")).difference(
+        ("", "commands", *_LOCAL_COLLECTIONS)
+    )
 )
 
 #: How much two measurements of the same contact with a peer can differ.
@@ -66,9 +66,7 @@ class _Totals(NamedTuple):
     oldest_waiting_ms: float
 
 
-def get_peer_positions(
-    state: FederationState, links: Links, ledger: BundleLedger, peer: str
-) -> dict[StreamId, int]:
+def get_peer_positions(state: FederationState, links: Links, ledger: BundleLedger, peer: str) -> dict[StreamId, int]:
     """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
     positions = ledger.acknowledged_positions(peer, state)
     for stream, sequence in links.acknowledged_by(peer, ledger.get_peer_incarnation(peer)).items():
@@ -95,9 +93,7 @@ class PendingChanges:
             return connectivity_pb2.AirGap()
         history = self._replica.get_bundle_history(hop.far) or bundle_pb2.LedgerPeer()
         # A restore reuses offsets, and may have lost the record of a later export.
-        is_restored = (
-            max(history.exported_incarnation, FIRST_INCARNATION) != self._replica.incarnation
-        )
+        is_restored = max(history.exported_incarnation, FIRST_INCARNATION) != self._replica.incarnation
         forgotten_ms = self._get_forgotten_session_ms(hop, history)
         totals = await self._compute_totals(hop, history.exported_counter)
         has_changes = totals.waiting_count or totals.exported_count
@@ -138,10 +134,7 @@ class PendingChanges:
 
         ancestors = () if is_site else (tree.get_path(hop.domain) or ())[:-1]
         subtree = tree.list_subtree(hop.domain)
-        scopes = chain(
-            product(subtree, _LOCAL_COLLECTIONS),
-            product((*ancestors, *subtree), _INHERITED_COLLECTIONS),
-        )
+        scopes = chain(product(subtree, _LOCAL_COLLECTIONS), product((*ancestors, *subtree), _INHERITED_COLLECTIONS))
         resource_changes = [
             change
             async for scope in iter_in_slices(scopes)

@@ -77,10 +77,7 @@ async def find_required_content(
     domains = list(state.authority.list_subtree(root_domain))
     requirements, platforms = set[_ReleaseRequirement](), defaultdict[str, set[_NodePlatform]](set)
     for domain in domains:
-        inherited_policies, domain_platforms = (
-            get_policies_on_path(state, domain),
-            set[_NodePlatform](),
-        )
+        inherited_policies, domain_platforms = (get_policies_on_path(state, domain), set[_NodePlatform]())
         changing_components = {
             field.component
             for target in _iter_target_revisions(state, domain)
@@ -90,8 +87,7 @@ async def find_required_content(
             domain_platforms.add(platform)
             desired = effective_state(node.facts, domain, node.subject, inherited_policies).desired
             releases = node.releases() | {
-                (field.component, target_version)
-                for field, target_version in get_declared_versions(desired).items()
+                (field.component, target_version) for field, target_version in get_declared_versions(desired).items()
             }
             # A disconnected zone reports rollout progress late, so include the running version, which will become the
             # rollback target.
@@ -100,9 +96,7 @@ async def find_required_content(
                 for component in node.report.actual.components
                 if component.name in changing_components
             }
-            requirements.update(
-                _ReleaseRequirement(domain, *release, platform) for release in releases
-            )
+            requirements.update(_ReleaseRequirement(domain, *release, platform) for release in releases)
         for ancestor in state.authority.get_path(domain) or (domain,):
             platforms[ancestor] |= domain_platforms
     for domain in domains:
@@ -121,9 +115,7 @@ async def find_required_content(
             for platform in platforms[domain]
         }
     return _deduplicate(
-        content
-        for requirement in requirements
-        for content in _resolve_content(supply_policy, requirement)
+        content for requirement in requirements for content in _resolve_content(supply_policy, requirement)
     )
 
 
@@ -164,20 +156,14 @@ async def find_rollback_payloads(state: FederationState, root_domain: str) -> di
     }
 
 
-def find_content_by_digest(
-    state: FederationState, digests: Collection[str]
-) -> list[ReleaseContent]:
+def find_content_by_digest(state: FederationState, digests: Collection[str]) -> list[ReleaseContent]:
     """Returns the content of all known releases that matches any of `digests`."""
     specs = (
         ARTIFACT.read(state, domain, subject)
         for domain, subject in (state.iter_subjects_in_all_domains("artifacts") if digests else ())
         if exists(state, domain, subject)
     )
-    contents = (
-        ReleaseContent(spec, platform)
-        for spec in filter(None, specs)
-        for platform in spec.platforms
-    )
+    contents = (ReleaseContent(spec, platform) for spec in filter(None, specs) for platform in spec.platforms)
     return _deduplicate(content for content in contents if content.matches_any(digests))
 
 
@@ -191,10 +177,7 @@ async def _iter_nodes(
         assignments = Assignments(state_view, domain, supply_policy)
         for node in nodes_in(state_view, domain, batch):
             platform = read_node_platform(state_view, domain, node.subject)
-            yield (
-                assignments.read_node(node.subject),
-                _NodePlatform(platform.architecture, platform.hardware_model),
-            )
+            yield (assignments.read_node(node.subject), _NodePlatform(platform.architecture, platform.hardware_model))
         await asyncio.sleep(0)
 
 
@@ -202,25 +185,16 @@ def _iter_target_revisions(state: FederationState, domain: str) -> Iterator[Stat
     """Yields the policy revisions that a rollout, rollback or approval may apply to a domain's nodes."""
     for history in histories_on_path(state, domain):
         if history.is_staged or history.awaits_approval:
-            yield from (
-                revision.spec
-                for revision in (history.latest, history.target, history.stable)
-                if revision
-            )
+            yield from (revision.spec for revision in (history.latest, history.target, history.stable) if revision)
 
 
-def _resolve_content(
-    supply_policy: AdmissionPolicy, requirement: _ReleaseRequirement
-) -> Iterator[ReleaseContent]:
+def _resolve_content(supply_policy: AdmissionPolicy, requirement: _ReleaseRequirement) -> Iterator[ReleaseContent]:
     domain, component, version, platform = requirement
     # A release's platforms can be split across several artifacts.
     for artifact in supply_policy.release_artifacts(domain, version, component):
         spec = artifact.write.body()
         if not platform.architecture:
-            yield from (
-                ReleaseContent(spec, platform_content)
-                for platform_content in release_contents(spec)
-            )
+            yield from (ReleaseContent(spec, platform_content) for platform_content in release_contents(spec))
         elif content := select_content(spec, release_pb2.Platform(**platform._asdict())):
             yield ReleaseContent(spec, content)
             break
@@ -228,10 +202,7 @@ def _resolve_content(
 
 def _deduplicate(contents: Iterator[ReleaseContent]) -> list[ReleaseContent]:
     by_bytes = {
-        (
-            content.release.digest,
-            content.platform_content.SerializeToString(deterministic=True),
-        ): content
+        (content.release.digest, content.platform_content.SerializeToString(deterministic=True)): content
         for content in contents
         if content.platform_content.digest
     }

@@ -119,9 +119,7 @@ class ExportedResources:
         """Returns the number of resources in each collection, with the first few names."""
         return [
             controller_pb2.ResourceCount(
-                collection=collection,
-                count=len(names),
-                names=heapq.nsmallest(MAX_EXPORTED_NAMES, names),
+                collection=collection, count=len(names), names=heapq.nsmallest(MAX_EXPORTED_NAMES, names)
             )
             for collection in KINDS
             if (names := self._names.get(collection))

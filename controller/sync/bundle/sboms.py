@@ -41,13 +41,9 @@ async def select_sboms(
         payloads: The digests of the payloads in the export.
         requests: The SBOMs that the recipient requested in its last bundle.
     """
-    requested_sboms = (
-        find_declared_sbom(scope.state, request.domain, request.digest) for request in requests
-    )
+    requested_sboms = (find_declared_sbom(scope.state, request.domain, request.digest) for request in requests)
     sboms = {*filter(None, requested_sboms), *_iter_default_sboms(scope, peer_positions, payloads)}
-    included = await exchange.wait_for_available(
-        sorted(sbom for sbom in sboms if may_send(scope, sbom.domain))
-    )
+    included = await exchange.wait_for_available(sorted(sbom for sbom in sboms if may_send(scope, sbom.domain)))
     return SbomSelection(included, await exchange.list_requestable_sboms(scope))
 
 
@@ -58,9 +54,7 @@ def _iter_default_sboms(
     is_for_parent = scope.peer_role is PeerRole.PARENT
     for domain in {*scope.ancestors, *scope.table.list_subtree(scope.child_domain)}:
         for write in iter_artifacts(scope.state, domain):
-            is_new = write.sequence > peer_positions.get(
-                StreamId(domain, write.origin, Lane.STATE), 0
-            )
+            is_new = write.sequence > peer_positions.get(StreamId(domain, write.origin, Lane.STATE), 0)
             spec = write.body()
             for content in release_contents(spec):
                 reference = select_sbom(spec, content)

@@ -121,15 +121,11 @@ class BlobExchange:
             driver.session.delay_ack(stream, sequence, chunks)
             requests.expected.update(chunks)
         all_chunks = [chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks]
-        driver.start_task(
-            restart_on_failure(lambda: self._request_missing(driver, requests, all_chunks))
-        )
+        driver.start_task(restart_on_failure(lambda: self._request_missing(driver, requests, all_chunks)))
 
     def on_chunk_request(self, driver: SessionDriver, request: sync_pb2.WantChunks) -> None:
         """Handles a chunk request from a peer."""
-        claims = [
-            ContentClaim(request.domain, digest) for digest in request.digests[:MAX_IN_FLIGHT]
-        ]
+        claims = [ContentClaim(request.domain, digest) for digest in request.digests[:MAX_IN_FLIGHT]]
         spawn(self._serve_chunks(driver, request.domain, claims), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
@@ -161,11 +157,7 @@ class BlobExchange:
     ) -> None:
         """Requests the groups' missing chunks. Only the nodes that wait for one are read, to find their events."""
         chunks_by_group = [
-            [
-                chunk
-                for write in group.inventories
-                for chunk in _get_inventory_chunks(domain, write.body())
-            ]
+            [chunk for write in group.inventories for chunk in _get_inventory_chunks(domain, write.body())]
             for group in groups
         ]
         missing = await self._blobs.missing_for_owners(chain.from_iterable(chunks_by_group))
@@ -196,9 +188,7 @@ class BlobExchange:
             driver.on_chunk_resolved(claim)
         self._request(driver, requests, missing)
 
-    def _request(
-        self, driver: SessionDriver, requests: _ChunkRequests, chunks: Iterable[ContentClaim] = ()
-    ) -> None:
+    def _request(self, driver: SessionDriver, requests: _ChunkRequests, chunks: Iterable[ContentClaim] = ()) -> None:
         """Queues `chunks`, and sends as many queued requests as the in-flight and rate limits allow."""
         for claim in chunks:
             if claim not in requests.in_flight and len(requests.queued) < MAX_QUEUED:
@@ -215,9 +205,7 @@ class BlobExchange:
         requests.in_flight.update(batch)
         if driver in self._requests:
             for domain, domain_chunks in groupby(batch, attrgetter("domain")):
-                request = sync_pb2.WantChunks(
-                    domain=domain, digests=[chunk.digest for chunk in domain_chunks]
-                )
+                request = sync_pb2.WantChunks(domain=domain, digests=[chunk.digest for chunk in domain_chunks])
                 driver.send(sync_pb2.Frame(want_chunks=request))
 
     def _is_rate_limited(self, driver: SessionDriver) -> bool:
@@ -229,9 +217,7 @@ class BlobExchange:
         requests.is_throttled = False
         self._request(driver, requests)
 
-    async def _receive_chunk(
-        self, driver: SessionDriver, requests: _ChunkRequests, chunk: sync_pb2.Chunk
-    ) -> None:
+    async def _receive_chunk(self, driver: SessionDriver, requests: _ChunkRequests, chunk: sync_pb2.Chunk) -> None:
         claim = ContentClaim(chunk.domain, chunk.digest)
         is_stored = await self._store(driver, chunk)
         requests.in_flight.discard(claim)
@@ -251,18 +237,13 @@ class BlobExchange:
         """Stores and replicates a received chunk. Returns False if it was withheld, missing or could not be stored."""
         log_fields = {"digest": chunk.digest, "peer": driver.session.peer}
         if chunk.restricted_by:
-            _log.info(
-                "blob withheld by a data policy",
-                extra={**log_fields, "domain": chunk.restricted_by},
-            )
+            _log.info("blob withheld by a data policy", extra={**log_fields, "domain": chunk.restricted_by})
             return False
         if chunk.missing:
             _log.warning("blob not found on peer", extra=log_fields)
             return False
         if driver.is_child:
-            self._budgets.for_child(driver.session.peer).charge(
-                DataCategory.BLOBS, 0, len(chunk.data)
-            )
+            self._budgets.for_child(driver.session.peer).charge(DataCategory.BLOBS, 0, len(chunk.data))
         try:
             await self._blobs.put(chunk.digest, chunk.data, chunk.domain)
         except BlobStoreError as error:
@@ -271,9 +252,7 @@ class BlobExchange:
         await self._blobs.additions.wait_until_replicated()
         return True
 
-    async def _serve_chunks(
-        self, driver: SessionDriver, domain: str, chunks: Sequence[ContentClaim]
-    ) -> None:
+    async def _serve_chunks(self, driver: SessionDriver, domain: str, chunks: Sequence[ContentClaim]) -> None:
         """Sends the requested chunks. A parent's request is deferred if a child may still deliver the chunk."""
         if chunks and (restricted_by := self._restricting_domain(driver, domain)):
             await self._deny_request(driver, chunks, restricted_by)
@@ -309,16 +288,13 @@ class BlobExchange:
         own_domain = self._replica.config.controller.domain
         return bool(restricting_domain(self._replica.state, BLOBS, domain, own_domain))
 
-    async def _deny_request(
-        self, driver: SessionDriver, chunks: Sequence[ContentClaim], restricted_by: str
-    ) -> None:
+    async def _deny_request(self, driver: SessionDriver, chunks: Sequence[ContentClaim], restricted_by: str) -> None:
         """Rejects and audits a request for chunks that a data policy withholds from the parent."""
         for claim in chunks:
             response = sync_pb2.Chunk(**claim._asdict(), missing=True, restricted_by=restricted_by)
             driver.send(sync_pb2.Frame(chunk=response))
         detail = (
-            f"denied a request for {len(chunks)} chunks: blobs are restricted to {restricted_by} by "
-            "its data policy"
+            f"denied a request for {len(chunks)} chunks: blobs are restricted to {restricted_by} by its data policy"
         )
         await self._audit_denial(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
 
@@ -356,14 +332,8 @@ class BlobExchange:
         return any(claim in requests.expected for requests in self._requests.values())
 
     def _are_all_children_scanned(self) -> bool:
-        scanned_peers = {
-            driver.session.peer
-            for driver, requests in self._requests.items()
-            if requests.is_scanned
-        }
-        return scanned_peers.issuperset(
-            get_child_controllers(self._replica.config, self._replica.state)
-        )
+        scanned_peers = {driver.session.peer for driver, requests in self._requests.items() if requests.is_scanned}
+        return scanned_peers.issuperset(get_child_controllers(self._replica.config, self._replica.state))
 
 
 def get_referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
@@ -377,9 +347,7 @@ def get_referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list
         for sequence, raw in enumerate(run.events, run.first_sequence):
             event = event_pb2.Event.FromString(raw)
             if event.HasField("inventory") and event.inventory.blobs:
-                chunks_by_event[stream, sequence] = _get_inventory_chunks(
-                    stream.domain, event.inventory
-                )
+                chunks_by_event[stream, sequence] = _get_inventory_chunks(stream.domain, event.inventory)
     except (DecodeError, InvalidWrite):
         return {}
     return chunks_by_event
@@ -387,7 +355,5 @@ def get_referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list
 
 def _get_inventory_chunks(domain: str, inventory: observation_pb2.Inventory) -> list[ContentClaim]:
     """Returns the chunks that an inventory references, skipping invalid digests."""
-    claims = (
-        ContentClaim(domain, digest) for blob in inventory.blobs for digest in chunk_digests(blob)
-    )
+    claims = (ContentClaim(domain, digest) for blob in inventory.blobs for digest in chunk_digests(blob))
     return [claim for claim in claims if claim.is_valid]

@@ -23,9 +23,7 @@ MAX_QUERIES = 16
 class PayloadAuthorizer:
     """Checks payload access at one replica. `ask_parent` is None at the root controller."""
 
-    def __init__(
-        self, replica: Replica, owners: OwnerIndex, ask_parent: OwnerQuery | None = None
-    ) -> None:
+    def __init__(self, replica: Replica, owners: OwnerIndex, ask_parent: OwnerQuery | None = None) -> None:
         self.owners = owners
         #: Digests of the payloads that all downstream domains may read (advisory packs).
         self.public: set[str] = set()
@@ -63,11 +61,7 @@ class PayloadAuthorizer:
     async def owners_within(self, domain: str, digest: str) -> list[str]:
         """Returns the locally known owners of a payload in the subtree of `domain`. Raises `OSError`."""
         is_within = self._state.authority.is_within
-        return sorted(
-            owner
-            for owner in await self.owners.find_owning_domains(digest)
-            if is_within(owner, domain)
-        )
+        return sorted(owner for owner in await self.owners.find_owning_domains(digest) if is_within(owner, domain))
 
     async def fetch_upstream_owners(self, digest: str) -> str:
         """Asks the parent which domains own a payload, and stores the result. Returns an error message, or "" on
@@ -78,10 +72,7 @@ class PayloadAuthorizer:
         query = self._queries.get(digest)
         if query is None:
             if len(self._queries) >= MAX_QUERIES:
-                return (
-                    f"too many concurrent payload ownership queries to the parent (limit {MAX_QUERIES}); "
-                    "retry later"
-                )
+                return f"too many concurrent payload ownership queries to the parent (limit {MAX_QUERIES}); retry later"
             query = spawn(self._query_parent(self._ask_parent, digest), on_failure=None)
             self._queries[digest] = query
         return await asyncio.shield(query)

@@ -72,10 +72,7 @@ class ReplicatedPayloads(DeltaPayloads):
     async def copy(self, item: Item, source: Source) -> None:
         """Applies an upload or deletion from another replica, unless a newer change supersedes it."""
         async with self._copy_lock:
-            digest, last_change = (
-                item.digest,
-                await run_disk_io(self._read_last_change, item.digest),
-            )
+            digest, last_change = (item.digest, await run_disk_io(self._read_last_change, item.digest))
             is_later = item.change_ms > last_change.change_ms
             if not is_later and CONTENT_KIND_DELETED in (item.kind, last_change.kind):
                 return
@@ -96,14 +93,10 @@ class ReplicatedPayloads(DeltaPayloads):
     def index(self) -> list[Item]:
         """Lists all tombstones, followed by all uploaded payloads. Blocks."""
         uploaded_digests = self.store.list_retained()
-        recorded_digests = filter(
-            is_digest, (f"sha256:{path.name}" for path in self._records.glob("*"))
-        )
+        recorded_digests = filter(is_digest, (f"sha256:{path.name}" for path in self._records.glob("*")))
         items = map(self._read_last_change, sorted({*uploaded_digests, *recorded_digests}))
         return sort_deletions_first(
-            item
-            for item in items
-            if item.kind == CONTENT_KIND_DELETED or item.digest in uploaded_digests
+            item for item in items if item.kind == CONTENT_KIND_DELETED or item.digest in uploaded_digests
         )
 
     def _read_last_change(self, digest: str) -> Item:
@@ -124,7 +117,5 @@ class ReplicatedPayloads(DeltaPayloads):
         if not self._records.exists():
             self._records.mkdir(mode=0o700, exist_ok=True)
             sync_directory(self._records.parent)
-        write_durably(
-            self._records / payload_file_name(item.digest), item.SerializeToString(), private=True
-        )
+        write_durably(self._records / payload_file_name(item.digest), item.SerializeToString(), private=True)
         return item

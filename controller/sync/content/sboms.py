@@ -49,22 +49,14 @@ MAX_BACKOFF_S = 300.0
 FETCH_WAIT_S = 10.0
 
 
-def sbom_restricting_domain(
-    state: FederationState, storing_domain: str, domain: str, reader_domain: str
-) -> str:
+def sbom_restricting_domain(state: FederationState, storing_domain: str, domain: str, reader_domain: str) -> str:
     """Returns the domain whose data policy withholds an SBOM from `reader_domain`, or "" if there is none.
 
     `domain` declares the artifact, and `storing_domain` has the SBOM. An SBOM is a blob that describes a payload's
     contents, so both blob and payload restrictions apply.
     """
-    rules = (
-        (kind, source_domain)
-        for kind in (BLOBS, PAYLOADS)
-        for source_domain in (storing_domain, domain)
-    )
-    return next(
-        filter(None, (restricting_domain(state, *rule, reader_domain) for rule in rules)), ""
-    )
+    rules = ((kind, source_domain) for kind in (BLOBS, PAYLOADS) for source_domain in (storing_domain, domain))
+    return next(filter(None, (restricting_domain(state, *rule, reader_domain) for rule in rules)), "")
 
 
 def may_send(scope: LinkScope, domain: str) -> bool:
@@ -83,9 +75,7 @@ def may_request(scope: LinkScope, domain: str) -> bool:
 
 def _may_flow_upstream(scope: LinkScope, domain: str, parent_domain: str) -> bool:
     is_in_subtree = scope.is_shared(domain) and scope.table.is_within(domain, scope.child_domain)
-    return is_in_subtree and not sbom_restricting_domain(
-        scope.state, scope.child_domain, domain, parent_domain
-    )
+    return is_in_subtree and not sbom_restricting_domain(scope.state, scope.child_domain, domain, parent_domain)
 
 
 @dataclass(slots=True)
@@ -94,9 +84,7 @@ class _PeerTransfers:
 
     #: For each requested SBOM, the monotonic time of the next retry and the following backoff, in seconds.
     retries: dict[DeclaredSbom, tuple[float, float]] = field(default_factory=dict)
-    chunks: asyncio.Queue[sync_pb2.Chunk] = field(
-        default_factory=lambda: asyncio.Queue(MAX_IN_FLIGHT)
-    )
+    chunks: asyncio.Queue[sync_pb2.Chunk] = field(default_factory=lambda: asyncio.Queue(MAX_IN_FLIGHT))
     #: Digests of the requested chunks that have not arrived yet.
     expected: set[str] = field(default_factory=set)
     fetch_task: asyncio.Task[None] | None = None
@@ -137,9 +125,7 @@ class SbomExchange:
     async def wait_for_available(self, sboms: Iterable[DeclaredSbom]) -> list[DeclaredSbom]:
         """Returns the SBOMs that are stored locally or arrive within `FETCH_WAIT_S`. Raises `OSError`."""
         stored = {sbom: bool(await self.read(sbom)) for sbom in sboms}
-        fetch_tasks = [
-            peer.fetch_task for peer in self._peers.values() if peer.fetch_task is not None
-        ]
+        fetch_tasks = [peer.fetch_task for peer in self._peers.values() if peer.fetch_task is not None]
         if fetch_tasks and not all(stored.values()):
             await asyncio.wait(fetch_tasks, timeout=FETCH_WAIT_S)
         return [sbom for sbom, is_stored in stored.items() if is_stored or await self.read(sbom)]
@@ -185,13 +171,9 @@ class SbomExchange:
         if not is_declared or await read_stored_sbom(self._replica, self._blobs, sbom) is not None:
             self._forget(sbom)
             return []
-        return await find_missing_chunks(
-            self._blobs, (ContentClaim(sbom.domain, digest) for digest in sbom.chunks)
-        )
+        return await find_missing_chunks(self._blobs, (ContentClaim(sbom.domain, digest) for digest in sbom.chunks))
 
-    def _next_due(
-        self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]
-    ) -> DeclaredSbom | None:
+    def _next_due(self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]) -> DeclaredSbom | None:
         retries, now_s = self._peers[driver].retries, time.monotonic()
         for sbom in sboms:
             is_due = sbom not in retries or retries[sbom][0] <= now_s
@@ -200,11 +182,7 @@ class SbomExchange:
         return None
 
     def _is_rate_limited(self, driver: SessionDriver) -> bool:
-        throttles = (
-            self._budgets.for_child(driver.session.peer).throttles(monotonic_ms())
-            if driver.is_child
-            else ()
-        )
+        throttles = self._budgets.for_child(driver.session.peer).throttles(monotonic_ms()) if driver.is_child else ()
         return any(throttle.data is DataCategory.BLOBS for throttle in throttles)
 
     def _fetch_if_due(self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]) -> None:
@@ -221,11 +199,7 @@ class SbomExchange:
                 try:
                     await self._fetch(driver, peer, sbom)
                 except (BlobStoreError, OSError) as error:
-                    log_fields = {
-                        "digest": sbom.digest,
-                        "peer": driver.session.peer,
-                        "error": str(error),
-                    }
+                    log_fields = {"digest": sbom.digest, "peer": driver.session.peer, "error": str(error)}
                     _log.warning("failed to store a blob chunk", extra=log_fields)
         finally:
             peer.fetch_task = None
@@ -242,13 +216,9 @@ class SbomExchange:
             while peer.expected or not peer.chunks.empty():
                 chunk = await peer.chunks.get()
                 if driver.is_child:
-                    self._budgets.for_child(driver.session.peer).charge(
-                        DataCategory.BLOBS, 0, len(chunk.data)
-                    )
+                    self._budgets.for_child(driver.session.peer).charge(DataCategory.BLOBS, 0, len(chunk.data))
                 if not chunk.missing:
-                    await store_chunk(
-                        self._blobs, ContentClaim(sbom.domain, chunk.digest), chunk.data
-                    )
+                    await store_chunk(self._blobs, ContentClaim(sbom.domain, chunk.digest), chunk.data)
         except (BlobStoreError, OSError):
             # Drain the response, because the peer ignores new requests until it has finished this one.
             while peer.expected or not peer.chunks.empty():
@@ -258,11 +228,7 @@ class SbomExchange:
     async def _serve_request(self, driver: SessionDriver, request: sync_pb2.WantChunks) -> None:
         state, scope = self._replica.state, driver.session.scope
         digests = list(dict.fromkeys(request.digests[:MAX_IN_FLIGHT]))
-        sbom = (
-            find_declared_sbom(state, request.domain, request.sbom)
-            if may_send(scope, request.domain)
-            else None
-        )
+        sbom = find_declared_sbom(state, request.domain, request.sbom) if may_send(scope, request.domain) else None
         responses = [sync_pb2.Chunk(digest=digest, missing=True) for digest in digests[:1]]
         try:
             if sbom is not None and set(digests) <= set(sbom.chunks) and await self.read(sbom):
@@ -273,14 +239,10 @@ class SbomExchange:
         except (BlobStoreError, OSError):
             pass  # Report the SBOM as missing. The peer will retry.
         if not driver.is_child and (
-            restricted_by := sbom_restricting_domain(
-                state, scope.child_domain, request.domain, scope.peer_domain
-            )
+            restricted_by := sbom_restricting_domain(state, scope.child_domain, request.domain, scope.peer_domain)
         ):
             detail = f"artifact SBOMs are restricted to {restricted_by} by its data policy"
-            await self._audit_denial(
-                driver, "WantChunks", DataRestricted(detail, domain=restricted_by)
-            )
+            await self._audit_denial(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
         for chunk in responses:
             chunk.domain, chunk.sbom = request.domain, request.sbom
             driver.send(sync_pb2.Frame(chunk=chunk))

@@ -35,9 +35,7 @@ class DeclaredSbom(NamedTuple):
         return cls(domain, reference.digest, tuple(chunk_digests(reference)))
 
 
-def iter_artifacts(
-    state: FederationState, domain: str
-) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
+def iter_artifacts(state: FederationState, domain: str) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
     """Yields the artifacts that exist in a domain."""
     for subject in state.iter_subjects(domain, "artifacts"):
         write = state.winner(Key(domain, subject, ARTIFACT))
@@ -77,18 +75,11 @@ async def read_stored_sbom(replica: Replica, blobs: BlobStore, sbom: DeclaredSbo
     Returns b"" if the chunks are invalid or do not match the SBOM's digest.
     """
     state, upload_owners = replica.state, blobs.owners.uploaded
-    own_domain, readers = (
-        replica.config.controller.domain,
-        state.authority.list_subtree(sbom.domain),
-    )
+    own_domain, readers = (replica.config.controller.domain, state.authority.list_subtree(sbom.domain))
     owners = await upload_owners.find_owning_domains(sbom.digest)
     # Content without an owner was not uploaded, so it can only be a blob that a node reported.
-    is_uploaded = bool(owners) and can_access_content(
-        state, own_domain, readers, sbom.digest, owners
-    )
-    if not is_uploaded and await upload_owners.unproven(
-        ContentClaim(sbom.domain, digest) for digest in sbom.chunks
-    ):
+    is_uploaded = bool(owners) and can_access_content(state, own_domain, readers, sbom.digest, owners)
+    if not is_uploaded and await upload_owners.unproven(ContentClaim(sbom.domain, digest) for digest in sbom.chunks):
         return None
     try:
         content = await blobs.assemble(sbom.chunks, MAX_SBOM_BYTES)

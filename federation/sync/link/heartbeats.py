@@ -34,9 +34,7 @@ class PeerClock:
         """Adds a sample from the HLC timestamp of a frame that just arrived. `round_trip_ms` is None if unknown."""
         min_offset_ms = hlc_to_ms(peer_clock) - now_ms
         max_offset_ms = math.inf if round_trip_ms is None else min_offset_ms + max(0, round_trip_ms)
-        assumed_max_ms = (
-            min_offset_ms + self._max_delay_ms if round_trip_ms is None else max_offset_ms
-        )
+        assumed_max_ms = min_offset_ms + self._max_delay_ms if round_trip_ms is None else max_offset_ms
         if any(low > assumed_max_ms or high < min_offset_ms for low, high in self._ranges_ms):
             self._ranges_ms.clear()  # The peer's clock has jumped.
         self._ranges_ms.append((min_offset_ms, max_offset_ms))

@@ -20,12 +20,7 @@ from google.protobuf.message import DecodeError
 from federation.errors import PeerError
 from souverix.internal.v1 import sync_pb2
 from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Reassembler
-from souverix.transport.path import (
-    MAX_FRAGMENT_BYTES,
-    MIN_FRAGMENT_BYTES,
-    PathEstimate,
-    SendWindow,
-)
+from souverix.transport.path import MAX_FRAGMENT_BYTES, MIN_FRAGMENT_BYTES, PathEstimate, SendWindow
 
 #: Maximum frame size, compressed or not. It fits a frame of joined runs or a forwarded write, with headroom.
 MAX_FRAME_BYTES = 4 * 1024 * 1024
@@ -143,13 +138,9 @@ class Transport:
             return
         size_bytes, count = frame.ByteSize(), sum(map(len, self._queues))
         if count >= MAX_WAITING_FRAMES or self._waiting_bytes + size_bytes > MAX_WAITING_BYTES:
-            raise PeerTooSlow(
-                f"the peer is reading too slowly: the send queue is full ({count} frames)"
-            )
+            raise PeerTooSlow(f"the peer is reading too slowly: the send queue is full ({count} frames)")
         self._waiting_bytes += size_bytes
-        self._queues[_priority(frame, size_bytes, is_backlog)].append(
-            _QueuedFrame(frame, size_bytes)
-        )
+        self._queues[_priority(frame, size_bytes, is_backlog)].append(_QueuedFrame(frame, size_bytes))
 
     def close(self) -> None:
         """Drops all queued frames except messages, such as the goodbye, which then bypass the send window."""
@@ -187,16 +178,12 @@ class Transport:
         size_bytes = 0
         for queue in self._queues:
             while queue and queue[0].size_bytes <= SMALL_FRAME_BYTES:
-                if size_bytes >= min(
-                    available_bytes + MAX_FRAGMENT_BYTES, self.path.fragment_bytes
-                ):
+                if size_bytes >= min(available_bytes + MAX_FRAGMENT_BYTES, self.path.fragment_bytes):
                     return size_bytes
                 size_bytes += queue[0].size_bytes
                 packet.frames.append(self._pop(queue).SerializeToString())
             if queue:
-                return size_bytes + (
-                    self._add_fragment(queue, packet) if available_bytes > 0 else 0
-                )
+                return size_bytes + (self._add_fragment(queue, packet) if available_bytes > 0 else 0)
         return size_bytes
 
     def _add_fragment(self, queue: deque[_QueuedFrame], packet: sync_pb2.Packet) -> int:
@@ -241,9 +228,7 @@ class Transport:
         transit_ms = now_ms - packet.sent_ms - MAX_DRIFT * now_ms
         self._min_transit_ms = min(self._min_transit_ms, transit_ms)
         queued_s = (transit_ms - self._min_transit_ms) / 1000
-        self._window.record_ack(
-            packet.received_bytes, now_ms / 1000, packet.delay_ms / 1000, queued_s
-        )
+        self._window.record_ack(packet.received_bytes, now_ms / 1000, packet.delay_ms / 1000, queued_s)
 
 
 def _priority(frame: sync_pb2.Frame, size_bytes: int, is_backlog: bool) -> FramePriority:

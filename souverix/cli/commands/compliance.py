@@ -13,13 +13,7 @@ from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import Minor
-from souverix.cli.results import (
-    Columns,
-    compared_status_cell,
-    enum_cell,
-    print_data_age,
-    show_table,
-)
+from souverix.cli.results import Columns, compared_status_cell, enum_cell, print_data_age, show_table
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
@@ -63,9 +57,7 @@ DOMAIN_COLUMNS: Columns = {
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
-    "COMPLIANCE": lambda node: compared_status_cell(
-        node, enum_cell(node.drift.compliance, "state")
-    ),
+    "COMPLIANCE": lambda node: compared_status_cell(node, enum_cell(node.drift.compliance, "state")),
     "SCORE": lambda node: _format_score(node.drift.compliance),
     "VIOLATIONS": lambda node: str(node.drift.compliance.violation_count or ""),
     Minor("POLICIES"): "drift.compliance.policies",
@@ -74,11 +66,7 @@ NODE_COLUMNS: Columns = {
 
 
 def build_node_list_request(
-    domains: domain_pb2.ListDomainsResponse,
-    domain: str,
-    subtree: bool,
-    condition: str,
-    selection: Mapping[str, Any],
+    domains: domain_pb2.ListDomainsResponse, domain: str, subtree: bool, condition: str, selection: Mapping[str, Any]
 ) -> node_pb2.ListNodesRequest:
     """Builds the request for the node list that follows a domain summary table.
 
@@ -93,8 +81,7 @@ def build_node_list_request(
         domain=domain,
         include_subtree=subtree,
         include_members=any(
-            candidate.id == domain and candidate.HasField("cluster_summary")
-            for candidate in domains.domains
+            candidate.id == domain and candidate.HasField("cluster_summary") for candidate in domains.domains
         ),
         filter=" AND ".join(filter(None, (selection["node_filter"], condition))),
         read_mask=NODE_FIELDS,
@@ -109,9 +96,7 @@ def build_node_list_request(
 @projections.window_options()
 @listing.options(has_node_filter=True)
 @options.limit_option
-def get_compliance(
-    session: Session, target: str, domain: str | None, limit: int, **selection: Any
-) -> None:
+def get_compliance(session: Session, target: str, domain: str | None, limit: int, **selection: Any) -> None:
     """Summarize compliance for a domain and its subdomains, and list the nodes that violate a rule or whose compliance
     is unknown.
 
@@ -128,17 +113,11 @@ def get_compliance(
     request.order_by = "compliance_score"
     reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
-        session.output.document(
-            as_document(domains) | {"nodes": as_document(reply).get("nodes", [])}
-        )
+        session.output.document(as_document(domains) | {"nodes": as_document(reply).get("nodes", [])})
         return
     if not session.output.rows_only:
-        show_table(
-            session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains"
-        )
+        show_table(session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains")
         session.output.line()
-    note = (
-        "no nodes have violations or unknown compliance" if domains.domains else "no matching nodes"
-    )
+    note = "no nodes have violations or unknown compliance" if domains.domains else "no matching nodes"
     show_table(session, NODE_COLUMNS, reply.nodes, note)
     print_data_age(session, domains)

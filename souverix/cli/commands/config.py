@@ -25,9 +25,7 @@ _COLUMNS: dict[str, str] = {
     "SERVER": "server",
     Minor("PRINCIPAL"): "principal",
     Minor("TLS"): "tls",
-    **{
-        Wide(field.replace("_", " ").upper()): field for field in (*_PATH_FIELDS[1:], "server_name")
-    },
+    **{Wide(field.replace("_", " ").upper()): field for field in (*_PATH_FIELDS[1:], "server_name")},
 }
 
 group = Verbs(
@@ -57,11 +55,7 @@ def get_contexts(session: Session) -> None:
         return
     blank_marker = "" if session.output.rows_only else " "  # A table shows an empty cell as "-".
     rows = [
-        [
-            "*" if name == current_name else blank_marker,
-            name,
-            *(fields.get(field, "") for field in _COLUMNS.values()),
-        ]
+        ["*" if name == current_name else blank_marker, name, *(fields.get(field, "") for field in _COLUMNS.values())]
         for name, fields in file.contexts.items()
     ]
     session.output.table(("CURRENT", Key("NAME"), *_COLUMNS), rows, f"no contexts in {file.path}")
@@ -78,9 +72,7 @@ def current_context(session: Session) -> None:
     name = get_active_context_name(session.context_name)
     if not name:
         cause = "SOUVERIX_SERVER is set" if file.default else file.describe_missing("default")
-        raise BadInput(
-            f"no current context: {cause}", "see `souverixctl config use-context --help`"
-        )
+        raise BadInput(f"no current context: {cause}", "see `souverixctl config use-context --help`")
     file.get_fields(name)
     _print_result(session, name, name)
 
@@ -100,8 +92,7 @@ def use_context(session: Session, name: str) -> None:
     _print_result(session, name, f"default context set to {name}")
     if get_active_context_name() != name:
         session.output.warn(
-            "SOUVERIX_CONTEXT or SOUVERIX_SERVER overrides the default context in this shell; unset "
-            "both to use it"
+            "SOUVERIX_CONTEXT or SOUVERIX_SERVER overrides the default context in this shell; unset both to use it"
         )
 
 
@@ -119,12 +110,9 @@ def set_context(session: Session, name: str) -> None:
     changes = session.context_fields
     if not name or not changes:
         raise BadInput(
-            "a context name and at least one field are required",
-            "set a field with an option such as --server",
+            "a context name and at least one field are required", "set a field with an option such as --server"
         )
-    changes |= {
-        field: os.path.abspath(changes[field]) for field in _PATH_FIELDS if changes.get(field)
-    }
+    changes |= {field: os.path.abspath(changes[field]) for field in _PATH_FIELDS if changes.get(field)}
     is_new = name not in ContextsFile.read().contexts
     save_context(name, changes)
     _print_result(session, name, f"context {name} {'created' if is_new else 'changed'}")
@@ -162,9 +150,7 @@ def delete_context(session: Session, name: str) -> None:
             del document["default"]
     _print_result(session, name, f"context {name} deleted")
     if file.default == name:
-        session.output.warn(
-            "you deleted the default context; select another with `souverixctl config use-context`"
-        )
+        session.output.warn("you deleted the default context; select another with `souverixctl config use-context`")
 
 
 @contextmanager

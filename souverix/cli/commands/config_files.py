@@ -16,11 +16,7 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.declarations import read_declarations
 from souverix.cli.commands.fleet_changes import plan_changes
-from souverix.cli.commands.supply.payloads import (
-    compute_file_digest,
-    download_payload,
-    read_release_files,
-)
+from souverix.cli.commands.supply.payloads import compute_file_digest, download_payload, read_release_files
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
@@ -43,10 +39,7 @@ from souverix.v1 import policy_pb2
     type=options.FILE,
 )
 @option(
-    "--payload FILE",
-    "Use this local release archive instead of downloading it. Repeatable.",
-    "archives",
-    multiple=True,
+    "--payload FILE", "Use this local release archive instead of downloading it. Repeatable.", "archives", multiple=True
 )
 @listing.options(formats=())
 def get_files(session: Session, node: str, paths: Sequence[Path], archives: Sequence[str]) -> None:
@@ -83,30 +76,17 @@ def get_files(session: Session, node: str, paths: Sequence[Path], archives: Sequ
     if not output.is_table:
         output.document({"diffs" if paths else "files": files})
     elif not files:
-        output.note(
-            "no changes in the files that could be previewed"
-            if paths
-            else "no templates found for this node"
-        )
+        output.note("no changes in the files that could be previewed" if paths else "no templates found for this node")
     else:
         for name, text in files.items():
-            for line in (
-                (text if paths else f"==> {name} <==\n{text}").removesuffix("\n").split("\n")
-            ):
+            for line in (text if paths else f"==> {name} <==\n{text}").removesuffix("\n").split("\n"):
                 # Escape control characters to prevent a template from injecting terminal escape sequences.
-                click.echo(
-                    "".join(
-                        char if char.isprintable() or char == "\t" else ascii(char)[1:-1]
-                        for char in line
-                    )
-                )
+                click.echo("".join(char if char.isprintable() or char == "\t" else ascii(char)[1:-1] for char in line))
     if paths and files:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
 
 
-def _add_proposed_changes(
-    session: Session, request: policy_pb2.PreviewNodeRequest, paths: Sequence[Path]
-) -> None:
+def _add_proposed_changes(session: Session, request: policy_pb2.PreviewNodeRequest, paths: Sequence[Path]) -> None:
     """Adds the policy and node changes from the resource files at `paths` to a preview request."""
     changes, _ = plan_changes(session, *read_declarations(paths), prune=False, take_over=True)
     for change in changes:
@@ -143,12 +123,8 @@ def _render_files(
             )
         release = releases[component.payload_digest]
         try:
-            policy_templates, values = split_configuration(
-                struct_to_document(component.configuration)
-            )
-            templates = merge_templates(
-                release.templates, policy_templates, release.manifest.policy_files or None
-            )
+            policy_templates, values = split_configuration(struct_to_document(component.configuration))
+            templates = merge_templates(release.templates, policy_templates, release.manifest.policy_files or None)
             render_result = render(templates, _redact_secrets(values), reply.labels)
         except ValueError as error:
             errors.append(f"{name}: {error}")
@@ -182,9 +158,7 @@ def _redact_secrets(value: Any) -> Any:
 def _format_diff(name: str, old_text: str | None, new_text: str | None) -> str:
     if old_text == new_text:
         return ""
-    old_lines, new_lines = (
-        [] if text is None else text.split("\n") for text in (old_text, new_text)
-    )
+    old_lines, new_lines = ([] if text is None else text.split("\n") for text in (old_text, new_text))
     # Drop the empty item after a trailing newline, unless only one side ends with a newline.
     if not any(old_lines[-1:] + new_lines[-1:]) and (old_text or new_text):
         old_lines, new_lines = old_lines[:-1], new_lines[:-1]

@@ -123,9 +123,7 @@ def _read_resource_documents(paths: Sequence[Path]) -> Iterator[tuple[str, dict[
 
 
 def _build_no_resources_error(path: Path) -> BadInput:
-    return BadInput(
-        f"{path} contains no resources", "generate resource files with `souverixctl export DIR`"
-    )
+    return BadInput(f"{path} contains no resources", "generate resource files with `souverixctl export DIR`")
 
 
 def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
@@ -174,8 +172,7 @@ def find_resource_files(path: Path) -> Iterator[Path]:
     """
     if not path.exists():
         raise BadInput(
-            f"{path} does not exist",
-            "check the path, or generate resource files with `souverixctl export DIR`",
+            f"{path} does not exist", "check the path, or generate resource files with `souverixctl export DIR`"
         )
     if path.is_file():
         yield path
@@ -195,9 +192,7 @@ def reject_plaintext_secret(text: str, field_path: tuple[str, ...]) -> str:
 
 def _parse_owner(name: Any) -> str:
     if not isinstance(name, str) or not name:
-        raise BadInput(
-            "owner must be a non-empty string", "use a value such as `owner: network-team`"
-        )
+        raise BadInput("owner must be a non-empty string", "use a value such as `owner: network-team`")
     return name
 
 
@@ -207,31 +202,22 @@ def parse_declaration(document: Mapping[str, Any], location: str) -> Declaration
     kind = KINDS.get(field)
     if len(document) != 1 or kind is None or not isinstance(content, dict):
         raise BadInput(
-            "the document does not declare exactly one resource (top-level keys: "
-            f"{', '.join(document) or 'none'})",
+            f"the document does not declare exactly one resource (top-level keys: {', '.join(document) or 'none'})",
             f"put a single resource under one of these keys: {', '.join(KINDS)}",
         )
     resource = kind.message()
     parse_into(content, resource, field)
     with prefix_errors(f"{field}.name"):
         resource.name = options.full_name(kind.names, resource.name, kind.list_command)
-    paths = (
-        ["spec"] if kind in POLICY_KINDS else _iter_field_paths(content, kind.message.DESCRIPTOR)
-    )
-    field_mask = FieldMask(
-        paths=[path for path in paths if path.partition(".")[0] in _declarable_fields(kind)]
-    )
+    paths = ["spec"] if kind in POLICY_KINDS else _iter_field_paths(content, kind.message.DESCRIPTOR)
+    field_mask = FieldMask(paths=[path for path in paths if path.partition(".")[0] in _declarable_fields(kind)])
     return Declaration(kind, resource, field_mask, location)
 
 
 def _iter_field_paths(content: Mapping[str, Any], message: Any) -> Iterator[str]:
     """Yields the field paths that a document sets. Lists, maps and configurations are treated as single values."""
     for name, value in content.items():
-        field = next(
-            candidate
-            for candidate in message.fields
-            if name in (candidate.name, candidate.json_name)
-        )
+        field = next(candidate for candidate in message.fields if name in (candidate.name, candidate.json_name))
         message_type = field.message_type
         has_fields = message_type is not None and message_type.file.package != "google.protobuf"
         if value and has_fields and not field.is_repeated:
@@ -248,17 +234,13 @@ def _sort_by_dependency(declarations: Mapping[str, Declaration]) -> list[Declara
         if declaration.kind is DOMAINS
     }
     try:
-        domains = [
-            name for name in TopologicalSorter(parents).static_order() if name in declarations
-        ]
+        domains = [name for name in TopologicalSorter(parents).static_order() if name in declarations]
     except CycleError as error:
         locations = {declarations[name].location: name for name in error.args[1]}
         cycle = ", ".join(f"{name} ({location})" for location, name in locations.items())
         raise BadInput(f"the domain hierarchy contains a cycle: {cycle}") from error
     kinds = list(KINDS.values())
-    non_domains = [
-        declaration for declaration in declarations.values() if declaration.kind is not DOMAINS
-    ]
+    non_domains = [declaration for declaration in declarations.values() if declaration.kind is not DOMAINS]
     return [declarations[name] for name in domains] + sorted(
         non_domains, key=lambda declaration: kinds.index(declaration.kind)
     )

@@ -15,14 +15,7 @@ from souverix.cli.session import Session, Verb
 from souverix.client import Context
 from souverix.client.errors import ClientError
 from souverix.client.pin_files import ContextVerifier
-from souverix.diagnosis.findings import (
-    CheckOutcome,
-    CheckStep,
-    Finding,
-    as_document,
-    as_text,
-    first_failure,
-)
+from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding, as_document, as_text, first_failure
 from souverix.diagnosis.options import out_option
 from souverix.diagnosis.redaction import Redaction
 from souverix.diagnosis.steps import Answer, Destination
@@ -85,10 +78,7 @@ def support_bundle(session: Session, out: Path | None) -> None:
 def _run_checks(context: Context) -> list[Finding]:
     """Runs the connection checks for a context. Raises `BadInput` if the context itself is invalid."""
     settings_finding = Finding(CheckStep.SETTINGS, CheckOutcome.OK, f"server {context.server}")
-    return [
-        settings_finding,
-        *diagnose_destination(_build_destination(context), os.environ, context.timeout_s),
-    ]
+    return [settings_finding, *diagnose_destination(_build_destination(context), os.environ, context.timeout_s)]
 
 
 def _build_destination(context: Context) -> Destination:
@@ -121,13 +111,7 @@ def _check_role(identity: Answer) -> Finding:
             f"{identity.principal}"
         )
         return Finding(
-            CheckStep.ROLE,
-            CheckOutcome.FAILED,
-            f"{identity.principal} has no roles on this controller",
-            fix,
+            CheckStep.ROLE, CheckOutcome.FAILED, f"{identity.principal} has no roles on this controller", fix
         )
-    roles = (
-        f"{to_kebab_case(enum_field_name(grant, 'role'))} of {grant.domain}"
-        for grant in identity.grants
-    )
+    roles = (f"{to_kebab_case(enum_field_name(grant, 'role'))} of {grant.domain}" for grant in identity.grants)
     return Finding(CheckStep.ROLE, CheckOutcome.OK, ", ".join(roles))

@@ -30,13 +30,7 @@ from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.field_paths import changed_fields, encode_fields, leaf_values
-from souverix.manual_changes import (
-    MANUAL_DELETION_KEY,
-    OWNER_LABEL,
-    describe_changes,
-    find_overwritten,
-    paths_overlap,
-)
+from souverix.manual_changes import MANUAL_DELETION_KEY, OWNER_LABEL, describe_changes, find_overwritten, paths_overlap
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import apply_pb2, policy_pb2
 
@@ -138,9 +132,7 @@ class ResourceChange:
             paths.add("spec.labels")
         request.update_mask.FromJsonString(",".join(sorted(paths)))
         # Send each top-level spec field in full, because the controller validates it before applying the mask.
-        sent_fields = FieldMask(
-            paths=[".".join(path.split(".")[:2]) for path in request.update_mask.paths]
-        )
+        sent_fields = FieldMask(paths=[".".join(path.split(".")[:2]) for path in request.update_mask.paths])
         updated_resource = getattr(request, self.kind.field)
         sent_fields.MergeMessage(self.after, updated_resource)
         updated_resource.name, updated_resource.etag = self.before.name, self.before.etag
@@ -149,11 +141,7 @@ class ResourceChange:
     def _select_declared(self, paths: Iterable[str]) -> list[str]:
         """Returns the declared fields that contain, or are part of, any of `paths`."""
         paths = list(paths)
-        return [
-            declared
-            for declared in self.declared_paths
-            if any(paths_overlap(declared, path) for path in paths)
-        ]
+        return [declared for declared in self.declared_paths if any(paths_overlap(declared, path) for path in paths)]
 
 
 def _are_different(before: Any, after: Any) -> bool:
@@ -162,12 +150,7 @@ def _are_different(before: Any, after: Any) -> bool:
 
 
 def plan_changes(
-    session: Session,
-    owner: str,
-    declarations: Sequence[Declaration],
-    *,
-    prune: bool,
-    take_over: bool,
+    session: Session, owner: str, declarations: Sequence[Declaration], *, prune: bool, take_over: bool
 ) -> tuple[list[ResourceChange], list[ResourceChange]]:
     """Compares the fleet with the declarations.
 
@@ -196,13 +179,9 @@ def plan_changes(
         for declaration in progress.track(declarations, description="comparing"):
             current_resource, manual_deletion = _fetch_current(session, declaration)
             desired_resource = declaration.apply_to(current_resource)
-            if declaration.kind not in SINGLETON_KINDS and (
-                new_owner := owner or get_owner(current_resource)
-            ):
+            if declaration.kind not in SINGLETON_KINDS and (new_owner := owner or get_owner(current_resource)):
                 desired_resource.spec.labels[OWNER_LABEL] = new_owner
-            blocker = _find_blocker(
-                declaration.location, current_resource, desired_resource, owner, take_over
-            )
+            blocker = _find_blocker(declaration.location, current_resource, desired_resource, owner, take_over)
             change = ResourceChange(
                 declaration.kind,
                 current_resource,
@@ -232,24 +211,18 @@ def _protect_manual_changes(change: ResourceChange) -> ResourceChange:
         remedy = "declare the resource in the files, with the manual change"
     elif any(PREFIX in str(sides.get("before")) for sides in change.values.values()):
         # Encrypting the same secret again gives another ciphertext, and no client can compare the plaintexts.
-        remedy = (
-            "make the same change in the files, copying encrypted secrets from `souverixctl export`"
-        )
+        remedy = "make the same change in the files, copying encrypted secrets from `souverixctl export`"
     else:
         remedy = "make the same change in the files"
     return replace(change, blocker=ManualChangeKept(overwritten, f"{remedy}, or pass --take-over"))
 
 
-def _plan_prunes(
-    session: Session, owner: str, declarations: Sequence[Declaration]
-) -> list[ResourceChange]:
+def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaration]) -> list[ResourceChange]:
     """Returns the deletions of the owner's resources that are no longer declared. Raises ApiError."""
     changes = []
     names = {declaration.resource.name for declaration in declarations}
     owner_filter = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
-    for kind in reversed(
-        [candidate for candidate in KINDS.values() if candidate not in SINGLETON_KINDS]
-    ):
+    for kind in reversed([candidate for candidate in KINDS.values() if candidate not in SINGLETON_KINDS]):
         # Domains are listed parents first, but must be deleted children first.
         resources = list(reversed(list_resources(session, kind, filter=owner_filter)))
         if kind is POLICIES:
@@ -270,9 +243,7 @@ def precedence_key(policy: policy_pb2.Policy) -> tuple[bool, int, str]:
 def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) -> int | None:
     """Returns the number of distinct existing nodes that the changes can affect, or None if it is unknown."""
     unblocked_changes = [change for change in changes if not change.blocker]
-    node_names = {
-        change.before.name for change in unblocked_changes if change.kind is NODES and change.before
-    }
+    node_names = {change.before.name for change in unblocked_changes if change.kind is NODES and change.before}
     filters = defaultdict(list)
     for change in unblocked_changes:
         if affected_nodes := change.kind.affected_nodes(change.before, change.after):

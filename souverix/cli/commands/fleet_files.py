@@ -15,26 +15,12 @@ from typing import Any
 import click
 
 from souverix.cli import options
-from souverix.cli.commands.declarations import (
-    KINDS,
-    Declaration,
-    read_declarations,
-    serialize_resource,
-)
+from souverix.cli.commands.declarations import KINDS, Declaration, read_declarations, serialize_resource
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import format_plan
-from souverix.cli.commands.fleet_changes import (
-    ResourceChange,
-    count_affected_nodes,
-    list_resources,
-    plan_changes,
-)
-from souverix.cli.commands.fleet_rollouts import (
-    find_prune_blockers,
-    find_unfinished_rollouts,
-    preview_policy_change,
-)
+from souverix.cli.commands.fleet_changes import ResourceChange, count_affected_nodes, list_resources, plan_changes
+from souverix.cli.commands.fleet_rollouts import find_prune_blockers, find_unfinished_rollouts, preview_policy_change
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_option
 from souverix.cli.errors import ManualChangeKept
 from souverix.cli.exit_codes import ExitCode
@@ -78,8 +64,7 @@ _diff_options = combined(
     ),
     option(
         "--take-over",
-        "Overwrite manual changes and open conflicts, and take ownership of resources that have a "
-        "different owner.",
+        "Overwrite manual changes and open conflicts, and take ownership of resources that have a different owner.",
     ),
 )
 
@@ -87,9 +72,7 @@ _diff_options = combined(
 @click.command("diff", cls=Verb)
 @_diff_options
 @option("--thorough", "Examine up to 4,000 distinct nodes for each plan. Default: 200.")
-def diff(
-    session: Session, paths: Sequence[Path], prune: bool, take_over: bool, thorough: bool
-) -> None:
+def diff(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, thorough: bool) -> None:
     """Show what `apply` would change, field by field.
 
     Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are also
@@ -142,13 +125,9 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
     owner, declarations = read_declarations(paths)
-    changes, recordings = plan_changes(
-        session, owner, declarations, prune=prune, take_over=take_over
-    )
+    changes, recordings = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     _show_changes(session, declarations, changes)
-    new_nodes = (
-        change.after for change in changes if change.kind is NODES and change.before is None
-    )
+    new_nodes = (change.after for change in changes if change.kind is NODES and change.before is None)
     for domain in sorted({node.domain for node in new_nodes if node.domain}):
         warn_about_child_controllers(session, domain, "nodes")
     if changes:
@@ -182,12 +161,8 @@ def _record_unchanged(session: Session, recordings: Sequence[ResourceChange]) ->
         for change in progress.track(recordings, description="recording"):
             try:
                 session.connection.call(change.request)
-            except (
-                ClientError
-            ) as error:  # The fleet matches the files, so the pipeline must not fail.
-                session.output.warn(
-                    f"cannot record that {change.subject} matches its file: {error.message}"
-                )
+            except ClientError as error:  # The fleet matches the files, so the pipeline must not fail.
+                session.output.warn(f"cannot record that {change.subject} matches its file: {error.message}")
 
 
 def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
@@ -227,8 +202,7 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
         return
     summary = f"{len(failures)} of {format_count(len(changes), 'change')}"
     if all(
-        isinstance(error, ManualChangeKept) or getattr(error, "reason", "") == MANUAL_CHANGE
-        for _, error in failures
+        isinstance(error, ManualChangeKept) or getattr(error, "reason", "") == MANUAL_CHANGE for _, error in failures
     ):
         raise ManualChangeKept(f"{summary} would overwrite a manual change")
     is_unknown = any(error.outcome_unknown for _, error in failures)
@@ -254,9 +228,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
     """
     written_files, domain_directories = set(), set()
     for kind in KINDS.values():
-        for resource in list_resources(
-            session, kind, domain=domain, include_subtree=include_subtree
-        ):
+        for resource in list_resources(session, kind, domain=domain, include_subtree=include_subtree):
             path, document = serialize_resource(kind, resource)
             resource_domain = path.parts[0]
             # A domain list always includes the direct children.
@@ -282,11 +254,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
 
 
 def _show_changes(
-    session: Session,
-    declarations: Sequence[Declaration],
-    changes: Sequence[ResourceChange],
-    *,
-    thorough: bool = False,
+    session: Session, declarations: Sequence[Declaration], changes: Sequence[ResourceChange], *, thorough: bool = False
 ) -> list[rollout_pb2.Rollout]:
     """Prints the changes with their plans. Also prints and returns the unfinished rollouts of unchanged policies."""
     output, documents = session.output, []
@@ -294,9 +262,7 @@ def _show_changes(
         if not change.blocker and (overwritten := change.overwritten):
             output.warn(f"taking over {change.subject}, although {overwritten}")
         fields, lines = _preview_change(session, change, changes, thorough=thorough)
-        documents.append(
-            {"action": change.action, "resource": change.subject, "fields": change.values} | fields
-        )
+        documents.append({"action": change.action, "resource": change.subject, "fields": change.values} | fields)
         if output.is_table:
             sign, colour = ACTION_STYLES[change.action]
             output.line(styled(f"{sign} {change.subject}", colour))
@@ -307,17 +273,11 @@ def _show_changes(
         output.document({"changes": documents, "rollouts": list(map(as_document, rollouts))})
         return rollouts
     for rollout in rollouts:
-        output.line(
-            styled(f"! policy {scoped_id(rollout)}: {_describe_rollout(rollout)}", "yellow")
-        )
+        output.line(styled(f"! policy {scoped_id(rollout)}: {_describe_rollout(rollout)}", "yellow"))
     if counts := Counter(change.action for change in changes):
         output.note(", ".join(f"{number} to {action}" for action, number in counts.items()))
     else:
-        output.note(
-            "nothing to apply; see `rollout status`"
-            if rollouts
-            else "no changes: the fleet matches the files"
-        )
+        output.note("nothing to apply; see `rollout status`" if rollouts else "no changes: the fleet matches the files")
     return rollouts
 
 
@@ -337,9 +297,7 @@ def _preview_change(
         lines.append(_format_deferred_prune(blockers))
     earlier_changes = changes[: changes.index(change)]
     try:
-        preview = preview_policy_change(
-            session, change, earlier_changes, blockers, thorough=thorough
-        )
+        preview = preview_policy_change(session, change, earlier_changes, blockers, thorough=thorough)
     except ApiError as error:  # For example, the domain does not exist yet.
         fields["previewError"] = error.message
         return fields, [*lines, f"plan: unknown ({error.message})"]
@@ -367,9 +325,7 @@ def _describe_rollout(rollout: rollout_pb2.Rollout) -> str:
     state = enum_field_name(rollout, "state") if rollout.state else "starting"
     prefix = "degraded, " if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED else ""
     details = rollout.reason or describe_not_updated(rollout.waves)
-    return f"{prefix}rollout of revision {rollout.revision} is {state}" + (
-        details and f": {details}"
-    )
+    return f"{prefix}rollout of revision {rollout.revision} is {state}" + (details and f": {details}")
 
 
 def _format_value(sides: Mapping[str, Any], side: str) -> str:

@@ -55,14 +55,10 @@ def preview_policy_change(
     try:
         return session.connection.call(request)
     except ApiError as error:
-        if error.code is not StatusCode.INVALID_ARGUMENT or error.metadata.get("field") in (
-            "preceding",
-            "artifacts",
-        ):
+        if error.code is not StatusCode.INVALID_ARGUMENT or error.metadata.get("field") in ("preceding", "artifacts"):
             raise
         raise BadInput(
-            f"{change.subject} is invalid: {error.message}",
-            "fix the resource file; nothing was changed",
+            f"{change.subject} is invalid: {error.message}", "fix the resource file; nothing was changed"
         ) from error
 
 
@@ -77,10 +73,7 @@ def _find_used_artifacts(
         if earlier_change.kind is ARTIFACTS and earlier_change.after and not earlier_change.blocker:
             release = earlier_change.after.spec
             # A version of the form COMPONENT-VERSION can refer to another component's artifact.
-            if (
-                release.component in components
-                or f"{release.component}-{release.version}" in versions
-            ):
+            if release.component in components or f"{release.component}-{release.version}" in versions:
                 yield earlier_change.after
 
 
@@ -110,9 +103,7 @@ def find_prune_blockers(
     for edit in edits:
         if edit.after is not None:
             before = edit.before.spec.components if edit.before else ()
-            components_by_rollout.setdefault(edit.name, set()).update(
-                before, edit.after.spec.components
-            )
+            components_by_rollout.setdefault(edit.name, set()).update(before, edit.after.spec.components)
         elif precedence_key(edit.before) < precedence_key(change.before):
             # Delete the lower-precedence policy first. Otherwise its values would take effect when this policy is
             # deleted.
@@ -120,11 +111,7 @@ def find_prune_blockers(
         else:
             components_by_rollout.pop(edit.name, None)
     return prune_blockers(
-        components,
-        (
-            (name, policy_components, False)
-            for name, policy_components in components_by_rollout.items()
-        ),
+        components, ((name, policy_components, False) for name, policy_components in components_by_rollout.items())
     )
 
 
@@ -132,15 +119,12 @@ def find_unfinished_rollouts(
     session: Session, declarations: Sequence[Declaration], changes: Sequence[ResourceChange]
 ) -> list[rollout_pb2.Rollout]:
     """Returns the rollouts of unchanged policies that have not reached all their nodes. Raises ApiError."""
-    names = {
-        declaration.resource.name for declaration in declarations if declaration.kind is POLICIES
-    }
+    names = {declaration.resource.name for declaration in declarations if declaration.kind is POLICIES}
     unchanged_names = sorted(names - {change.name for change in changes})
     return [
         rollout
         for rollout in (_fetch_rollout(session, name) for name in unchanged_names)
-        if not rollout.complete
-        or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
+        if not rollout.complete or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
     ]
 
 

@@ -17,9 +17,7 @@ from souverix.settings.options import Decorator, combined, option
 _SINCE, _UNTIL = "souverixctl.since", "souverixctl.until"
 
 #: --domain for commands that also accept the domain as a positional argument. See `resolve_target`.
-domain_option = option(
-    "--domain DOMAIN", "Domain to show, as an alternative to the positional argument."
-)
+domain_option = option("--domain DOMAIN", "Domain to show, as an alternative to the positional argument.")
 
 
 def resolve_target(argument: str, domain: str | None, prefix: str = "") -> str:
@@ -60,16 +58,12 @@ def window_options(no_history_hint: str = "") -> Decorator:
     def store_until(context: click.Context, _: click.Parameter, until: Timestamp | None) -> None:
         context.meta[_UNTIL] = until
 
-    def resolve_as_of(
-        context: click.Context, _: click.Parameter, as_of: Timestamp | None
-    ) -> Timestamp | None:
+    def resolve_as_of(context: click.Context, _: click.Parameter, as_of: Timestamp | None) -> Timestamp | None:
         if as_of and context.meta[_UNTIL]:
             raise BadInput("--as-of and --until cannot be combined")
         until = as_of or context.meta[_UNTIL]
         if until and no_history_hint:
-            raise BadInput(
-                f"{context.command_path} does not support --as-of or --until", no_history_hint
-            )
+            raise BadInput(f"{context.command_path} does not support --as-of or --until", no_history_hint)
         check_window(context.meta.get(_SINCE), until)
         return until
 
@@ -108,9 +102,7 @@ def check_window(since: Timestamp | None, until: Timestamp | None) -> None:
         raise BadInput("--since is later than --until")
 
 
-def _filter_option(
-    usage: str, help: str, build_filter: Callable[[Any], str], **attributes: Any
-) -> Decorator:
+def _filter_option(usage: str, help: str, build_filter: Callable[[Any], str], **attributes: Any) -> Decorator:
     return option(usage, help, **options.as_condition(build_filter), **attributes)
 
 

@@ -10,13 +10,7 @@ import yaml
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.declarations import find_resource_files, parse_declaration
-from souverix.cli.documents import (
-    Encrypt,
-    path_within_configuration,
-    prefix_errors,
-    read_documents,
-    read_text,
-)
+from souverix.cli.documents import Encrypt, path_within_configuration, prefix_errors, read_documents, read_text
 from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.yaml_dialect import Loader
 from souverix.cli.session import Session
@@ -77,12 +71,8 @@ def _encrypt_file(file: Path, get_encryptor: Callable[[str, str], Encrypt]) -> i
                         "secret is bound to a single field",
                         "replace the alias with its own !secret value",
                     )
-                collection, name, *_ = parse_declaration(document, location).resource.name.split(
-                    "/"
-                )
-                replacements[span] = get_encryptor(collection, name)(
-                    node.value, path_within_configuration(field_path)
-                )
+                collection, name, *_ = parse_declaration(document, location).resource.name.split("/")
+                replacements[span] = get_encryptor(collection, name)(node.value, path_within_configuration(field_path))
     for (start, end), value in sorted(replacements.items(), reverse=True):
         text = f'{text[:start]}"{value}"{text[end:]}'
     if replacements:
@@ -92,15 +82,11 @@ def _encrypt_file(file: Path, get_encryptor: Callable[[str, str], Encrypt]) -> i
     return len(replacements)
 
 
-def _find_secrets(
-    node: yaml.Node, field_path: SecretPath
-) -> Iterator[tuple[SecretPath, yaml.Node]]:
+def _find_secrets(node: yaml.Node, field_path: SecretPath) -> Iterator[tuple[SecretPath, yaml.Node]]:
     """Yields the field path and YAML node of every value tagged !secret."""
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
-            yield from _find_secrets(
-                value, field_path if key.tag.endswith(":merge") else (*field_path, key.value)
-            )
+            yield from _find_secrets(value, field_path if key.tag.endswith(":merge") else (*field_path, key.value))
     elif isinstance(node, yaml.SequenceNode):
         for value in node.value:
             yield from _find_secrets(value, field_path)

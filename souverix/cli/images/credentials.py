@@ -39,21 +39,15 @@ class RegistryCredentials(NamedTuple):
         return f"Basic {base64.b64encode(f'{self.user}:{self.secret}'.encode()).decode()}"
 
 
-def find_credentials(
-    host: str, repository: str, auth_file: Path | None
-) -> RegistryCredentials | None:
+def find_credentials(host: str, repository: str, auth_file: Path | None) -> RegistryCredentials | None:
     """Returns a repository's credentials from the first auth file that contains them. Raises BadInput or
     FilesUnusable.
     """
     for path in [auth_file] if auth_file else filter(os.path.isfile, _auth_files()):
         try:
-            credentials = _lookup_credentials(
-                json.loads(read_bounded(path, MAX_AUTH_FILE_BYTES)), host, repository
-            )
+            credentials = _lookup_credentials(json.loads(read_bounded(path, MAX_AUTH_FILE_BYTES)), host, repository)
         except (ValueError, TypeError, AttributeError) as error:
-            raise BadInput(
-                f"{path} is not a valid registry auth file", f"log in again: podman login {host}"
-            ) from error
+            raise BadInput(f"{path} is not a valid registry auth file", f"log in again: podman login {host}") from error
         if credentials:
             return credentials
     return None
@@ -62,14 +56,8 @@ def find_credentials(
 def tls_context(host: str, ca_file: Path | None) -> ssl.SSLContext:
     """Returns a TLS context that trusts the system CAs and the registry's own CAs. Raises BadInput."""
     context = ssl.create_default_context()
-    config_dirs = (
-        _get_config_directory() / "containers",
-        Path("/etc/containers"),
-        Path("/etc/docker"),
-    )
-    installed_ca_files = [
-        path for root in config_dirs for path in (root / "certs.d" / host).glob("*.crt")
-    ]
+    config_dirs = (_get_config_directory() / "containers", Path("/etc/containers"), Path("/etc/docker"))
+    installed_ca_files = [path for root in config_dirs for path in (root / "certs.d" / host).glob("*.crt")]
     for path in [ca_file] if ca_file else installed_ca_files:
         try:
             context.load_verify_locations(path)
@@ -118,12 +106,7 @@ def _run_credential_helper(helper: str, server: str) -> RegistryCredentials | No
     program = f"docker-credential-{helper}"
     try:
         result = subprocess.run(
-            [program, "get"],
-            input=server,
-            capture_output=True,
-            text=True,
-            timeout=HELPER_TIMEOUT_S,
-            check=False,
+            [program, "get"], input=server, capture_output=True, text=True, timeout=HELPER_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise BadInput(f"credential helper {program} failed for {server}: {error}") from error

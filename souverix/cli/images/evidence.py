@@ -60,9 +60,7 @@ def collect_evidence(reader: ImageReader, digest: str, warn: Callable[[str], Non
     """
     layers = list(islice(_find_evidence_layers(reader, digest, warn), MAX_ATTACHMENTS + 1))
     if len(layers) > MAX_ATTACHMENTS:
-        raise oci.InvalidImage(
-            f"{digest} has more than {MAX_ATTACHMENTS} signatures and attestations"
-        )
+        raise oci.InvalidImage(f"{digest} has more than {MAX_ATTACHMENTS} signatures and attestations")
     evidence = Evidence()
     for layer in layers:
         try:
@@ -73,9 +71,7 @@ def collect_evidence(reader: ImageReader, digest: str, warn: Callable[[str], Non
     return evidence
 
 
-def _find_evidence_layers(
-    reader: ImageReader, digest: str, warn: Callable[[str], None]
-) -> Iterator[oci.Descriptor]:
+def _find_evidence_layers(reader: ImageReader, digest: str, warn: Callable[[str], None]) -> Iterator[oci.Descriptor]:
     """Yields the layers that contain evidence, including statements that BuildKit lists in the image index."""
     for data in reader.attached(digest):
         try:
@@ -92,9 +88,7 @@ def _find_evidence_layers(
     for entry in reader.entries.values():
         if entry.annotations.get("vnd.docker.reference.digest") == digest:
             listed_manifest = oci.parse(reader.document(entry.digest))
-            for layer in (
-                listed_manifest.layers if isinstance(listed_manifest, oci.Manifest) else ()
-            ):
+            for layer in listed_manifest.layers if isinstance(listed_manifest, oci.Manifest) else ():
                 if layer.annotations.get("in-toto.io/predicate-type") in _SBOM_STATEMENTS:
                     yield layer._replace(media_type=envelopes.PAYLOAD_TYPE)
 
@@ -108,9 +102,7 @@ def _add_layer(evidence: Evidence, reader: ImageReader, layer: oci.Descriptor, d
         evidence.sboms.append(Sbom(data))
         return
     if layer.media_type == envelopes.PAYLOAD_TYPE:
-        evidence.sboms.append(
-            _extract_sbom(envelopes.parse_statement(data), None)._replace(is_in_image=True)
-        )
+        evidence.sboms.append(_extract_sbom(envelopes.parse_statement(data), None)._replace(is_in_image=True))
         return
     if layer.media_type == _SIMPLE_SIGNING:
         signature = layer.annotations.get("dev.cosignproject.cosign/signature", "")
@@ -132,9 +124,7 @@ def _add_layer(evidence: Evidence, reader: ImageReader, layer: oci.Descriptor, d
 def _extract_sbom(statement: envelopes.Statement, attestation: SignedDocument | None) -> Sbom:
     document = json.dumps(statement.predicate, ensure_ascii=False, separators=(",", ":")).encode()
     match statement.predicate:
-        case {"metadata": {"timestamp": str(created)}} | {
-            "creationInfo": {"created": str(created)}
-        }:
+        case {"metadata": {"timestamp": str(created)}} | {"creationInfo": {"created": str(created)}}:
             return Sbom(document, attestation, created)
     return Sbom(document, attestation)
 
@@ -146,6 +136,4 @@ def _extract_certificates(layer: oci.Descriptor) -> tuple[bytes, ...]:
     try:
         return tuple(map(to_der, x509.load_pem_x509_certificates(pem.encode()))) if pem else ()
     except (ValueError, x509.InvalidVersion) as error:
-        raise BadDocument(
-            "ENVELOPE_MALFORMED", "the signer's certificates are not valid PEM"
-        ) from error
+        raise BadDocument("ENVELOPE_MALFORMED", "the signer's certificates are not valid PEM") from error

@@ -29,9 +29,7 @@ class Layout(Source):
     """An image referenced as oci:DIRECTORY[:TAG][@DIGEST]. Tag and digest are optional if the layout has one image."""
 
     def __init__(self, reference: str) -> None:
-        directory, self.tag, self.digest = _REFERENCE_PATTERN.findall(
-            reference.removeprefix(PREFIX)
-        )[0]
+        directory, self.tag, self.digest = _REFERENCE_PATTERN.findall(reference.removeprefix(PREFIX))[0]
         self._directory = Path(directory)
         self.name = self._directory.resolve().name
         if not (self._directory / "index.json").is_file():
@@ -48,9 +46,7 @@ class Layout(Source):
             images = [entry for entry in self._entries if self._is_image(entry)]
             matches = [entry for entry in images if self.tag in ("", _get_entry_tag(entry))]
             if len({entry.digest for entry in matches}) != 1:
-                available_images = ", ".join(
-                    _get_entry_tag(entry) or entry.digest for entry in images
-                )
+                available_images = ", ".join(_get_entry_tag(entry) or entry.digest for entry in images)
                 raise BadInput(
                     f"the reference must match exactly one image in {self._directory}; available "
                     f"images: {available_images[:500] or 'none'}",
@@ -77,14 +73,10 @@ class Layout(Source):
         """Yields the signature, attestation and SBOM manifests attached to a digest."""
         tags = [fallback_tag(digest) + suffix for suffix in COSIGN_SUFFIXES]
         for entry in self._entries:
-            is_cosign_entry = (
-                digest == self.digest and entry.annotations.get("kind") in _COSIGN_KINDS
-            )
+            is_cosign_entry = digest == self.digest and entry.annotations.get("kind") in _COSIGN_KINDS
             if is_cosign_entry or _get_entry_tag(entry) in tags:
                 yield self.manifest(entry.digest)
-        yield from (
-            self._read(path) for path, subject in self._referrers.items() if subject == digest
-        )
+        yield from (self._read(path) for path, subject in self._referrers.items() if subject == digest)
 
     @cached_property
     def _referrers(self) -> dict[Path, str]:
@@ -104,11 +96,7 @@ class Layout(Source):
             entry.annotations.get("kind") in _COSIGN_KINDS
             or _get_entry_tag(entry).startswith("sha256-")
             or self._directory / "blobs" / entry.digest.replace(":", "/") in self._referrers
-            or (
-                entry.architecture
-                and not _get_entry_tag(entry)
-                and any(map(_get_entry_tag, self._entries))
-            )
+            or (entry.architecture and not _get_entry_tag(entry) and any(map(_get_entry_tag, self._entries)))
         )
 
     @staticmethod

@@ -78,11 +78,7 @@ class RegistryClient:
             with ExitStack() as responses:
                 response = responses.enter_context(closing(self._get(path, headers)))
                 is_registry_origin = _origin(response.url) == _origin(self._url)
-                if (
-                    response.status_code == HTTPStatus.UNAUTHORIZED
-                    and is_registry_origin
-                    and self._log_in(response)
-                ):
+                if response.status_code == HTTPStatus.UNAUTHORIZED and is_registry_origin and self._log_in(response):
                     response = responses.enter_context(closing(self._get(path, headers)))
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, UnicodeError, OverflowError) as error:
@@ -109,15 +105,8 @@ class RegistryClient:
                 reason = str(status)
         text = f"failed to fetch {description} from {self._host}/{self._repository} ({reason})"
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            auth_status = (
-                f"using the credentials for {self._login.user}"
-                if self._login
-                else "no credentials found"
-            )
-            return BadInput(
-                f"{text}; {auth_status}",
-                f"check the image name, and log in: podman login {self._host}",
-            )
+            auth_status = f"using the credentials for {self._login.user}" if self._login else "no credentials found"
+            return BadInput(f"{text}; {auth_status}", f"check the image name, and log in: podman login {self._host}")
         if status == HTTPStatus.TOO_MANY_REQUESTS or response.is_server_error:
             return RegistryUnavailable(text, "rerun the command later to resume")
         return BadInput(text)
@@ -131,11 +120,7 @@ class RegistryClient:
         try:
             return self._send(self._url.join(path), headers, self._url, self._authorization)
         except httpx.ConnectError as error:
-            if not (
-                self._url.scheme == "https"
-                and _is_plaintext_response(error)
-                and _is_loopback(self._url)
-            ):
+            if not (self._url.scheme == "https" and _is_plaintext_response(error) and _is_loopback(self._url)):
                 raise
         self._url = self._url.copy_with(scheme="http")
         return self._get(path, headers)
@@ -178,24 +163,19 @@ class RegistryClient:
     def _get_client(self, url: httpx.URL) -> httpx.Client:
         """Returns the HTTP client for a URL's origin. Origins have separate clients because proxies may differ."""
         if _origin(url) not in self._clients:
-            proxy_options = (
-                {"trust_env": False} if _is_loopback(url) else httpx_options(str(url), os.environ)
-            )
+            proxy_options = {"trust_env": False} if _is_loopback(url) else httpx_options(str(url), os.environ)
             self._clients[_origin(url)] = httpx.Client(verify=self._tls, **proxy_options)
         return self._clients[_origin(url)]
 
     def _log_in(self, response: httpx.Response) -> bool:
         """Handles an authentication challenge. Returns whether there are new credentials to retry with."""
         challenges = response.headers.get_list("WWW-Authenticate")
-        challenges_by_scheme = {
-            challenge.partition(" ")[0].lower(): challenge for challenge in challenges
-        }
+        challenges_by_scheme = {challenge.partition(" ")[0].lower(): challenge for challenge in challenges}
         previous_authorization = self._authorization
         if "bearer" in challenges_by_scheme:
             matches = _CHALLENGE_PARAMETER_PATTERN.findall(challenges_by_scheme["bearer"])
             parameters = {
-                name.lower(): quoted_value or unquoted_value
-                for name, quoted_value, unquoted_value in matches
+                name.lower(): quoted_value or unquoted_value for name, quoted_value, unquoted_value in matches
             }
             self._authorization = f"Bearer {self._fetch_token(parameters)}"
         elif "basic" in challenges_by_scheme and self._login:
@@ -205,26 +185,14 @@ class RegistryClient:
     def _fetch_token(self, challenge: Mapping[str, str]) -> str:
         realm, credentials = httpx.URL(challenge.get("realm", "")), self._login
         if not realm.host:
-            raise BadInput(
-                f"{self._host} requires a token, but its challenge does not specify a token server"
-            )
-        parameters = {
-            "service": challenge.get("service", ""),
-            "scope": f"repository:{self._repository}:pull",
-        }
+            raise BadInput(f"{self._host} requires a token, but its challenge does not specify a token server")
+        parameters = {"service": challenge.get("service", ""), "scope": f"repository:{self._repository}:pull"}
         if credentials and credentials.is_token:
-            grant = {
-                "grant_type": "refresh_token",
-                "refresh_token": credentials.secret,
-                "client_id": "souverixctl",
-            }
+            grant = {"grant_type": "refresh_token", "refresh_token": credentials.secret, "client_id": "souverixctl"}
             response = self._send(realm, {}, realm, "", parameters | grant)
         else:
             response = self._send(
-                realm.copy_merge_params(parameters),
-                {},
-                realm,
-                credentials.basic_auth_header if credentials else "",
+                realm.copy_merge_params(parameters), {}, realm, credentials.basic_auth_header if credentials else ""
             )
         with closing(response):
             if not response.is_success:
@@ -238,9 +206,7 @@ class RegistryClient:
     def _read_json(self, response: httpx.Response) -> Any:
         """Parses a JSON response body. Returns None if the body is too large or invalid."""
         try:
-            return json.loads(
-                join_chunks(self.iter_body(response), MAX_REPLY_BYTES, "the response")
-            )
+            return json.loads(join_chunks(self.iter_body(response), MAX_REPLY_BYTES, "the response"))
         except (ValueError, RecursionError):
             return None
 
@@ -251,9 +217,7 @@ class RegistryClient:
                 "specify the registry's CA certificate with --registry-ca",
             )
         if _is_plaintext_response(error):
-            return BadInput(
-                f"{self._host} does not support TLS", "add --plain-http to connect without TLS"
-            )
+            return BadInput(f"{self._host} does not support TLS", "add --plain-http to connect without TLS")
         return RegistryUnavailable(
             f"failed to read from {self._host}: {str(error)[:200] or type(error).__name__}",
             "check the address and https_proxy, then rerun the command to resume",

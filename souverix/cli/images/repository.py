@@ -82,10 +82,7 @@ class Repository(Source):
             yield from self._fetch_optional_manifest(fallback_tag(digest) + suffix)
         # Read both the fallback tag and the referrers API, because the tag survives a migration to a newer registry.
         referrers: dict[str, None] = {}
-        for data in (
-            *self._fetch_optional_manifest(fallback_tag(digest)),
-            *self._fetch_referrer_pages(digest),
-        ):
+        for data in (*self._fetch_optional_manifest(fallback_tag(digest)), *self._fetch_referrer_pages(digest)):
             if isinstance(index := oci.parse(data), oci.Index):
                 referrers.update((entry.digest, None) for entry in index.manifests)
         if len(referrers) > MAX_REFERRERS:
@@ -125,9 +122,7 @@ class Repository(Source):
                     raise self.client.error_from_response(response, f"the referrers of {digest}")
                 if not (response.is_success and "json" in response.headers.get("Content-Type", "")):
                     return
-                yield join_chunks(
-                    self.client.iter_body(response), oci.MAX_DOCUMENT_BYTES, "the referrer list"
-                )
+                yield join_chunks(self.client.iter_body(response), oci.MAX_DOCUMENT_BYTES, "the referrer list")
                 if "next" not in response.links:
                     return
                 path = str(response.url.join(response.links["next"]["url"]))

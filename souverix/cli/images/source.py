@@ -82,8 +82,7 @@ class ImageReader:
         document = oci.parse(root)
         #: The entries of the image's index, by digest.
         self.entries = {
-            entry.digest: entry
-            for entry in (document.manifests if isinstance(document, oci.Index) else ())
+            entry.digest: entry for entry in (document.manifests if isinstance(document, oci.Index) else ())
         }
 
     def images(self, architectures: Sequence[str]) -> list[oci.Image]:
@@ -92,16 +91,13 @@ class ImageReader:
         Raises InvalidImage if a variant, such as arm/v6, is requested, because nodes do not support variants.
         """
         requested_images = [
-            oci.resolve_image(self.digest, architecture, self.document)
-            for architecture in architectures
+            oci.resolve_image(self.digest, architecture, self.document) for architecture in architectures
         ]
         images = requested_images or oci.resolve_images(self.digest, self.document)
         usable_images = [image for image in images if "/" not in image.architecture]
         if not usable_images or len(usable_images) < len(requested_images):
             variant = next(image.architecture for image in images if image not in usable_images)
-            raise oci.InvalidImage(
-                f"unsupported platform {variant[:100]}: nodes do not support architecture variants"
-            )
+            raise oci.InvalidImage(f"unsupported platform {variant[:100]}: nodes do not support architecture variants")
         return usable_images
 
     def document(self, digest: str, max_bytes: int = oci.MAX_DOCUMENT_BYTES) -> bytes:
@@ -136,9 +132,7 @@ class ImageReader:
         with path.open("wb") as file, closing(self._source.blob(blob.digest)) as chunks:
             for chunk in chunks:
                 if file.tell() + len(chunk) > blob.size_bytes:
-                    raise oci.InvalidImage(
-                        f"blob {blob.digest} exceeds its declared size of {blob.size_bytes} bytes"
-                    )
+                    raise oci.InvalidImage(f"blob {blob.digest} exceeds its declared size of {blob.size_bytes} bytes")
                 hasher.update(chunk)
                 on_progress(file.write(chunk))
         _check_digest(blob.digest, f"sha256:{hasher.hexdigest()}")

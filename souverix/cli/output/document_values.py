@@ -17,7 +17,5 @@ def parse_exact_integer(text: str) -> int:
     """Parses an integer. Raises ValueError if it would lose precision, because documents store numbers as doubles."""
     number = int(text)
     if abs(number) > MAX_EXACT_INTEGER:
-        raise ValueError(
-            f"{text[:40]} is too large to be stored exactly; quote it to store it as a string"
-        )
+        raise ValueError(f"{text[:40]} is too large to be stored exactly; quote it to store it as a string")
     return number

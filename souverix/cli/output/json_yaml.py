@@ -14,9 +14,7 @@ def read_document_text(text: str, source: str) -> Any:
     """Parses a JSON or YAML document. Values with the tag `!secret` are returned as `Secret`. Raises BadInput."""
     documents = read_documents_text(text, source)
     if len(documents) > 1:
-        raise BadInput(
-            f"{source} contains {len(documents)} documents", "provide a file with a single document"
-        )
+        raise BadInput(f"{source} contains {len(documents)} documents", "provide a file with a single document")
     return documents[0] if documents else None
 
 
@@ -52,9 +50,7 @@ def read_flag_value(text: str, source: str) -> Any:
         number = float(value)
         stored_form = str(int(number)) if number.is_integer() else repr(number)
         if stored_form != text.strip():
-            raise BadInput(
-                f"{source} ({text}) would be stored as the number {stored_form}", next_step
-            )
+            raise BadInput(f"{source} ({text}) would be stored as the number {stored_form}", next_step)
     return value
 
 
@@ -68,10 +64,7 @@ def write_yaml(value: Any) -> str:
 def _read_json(text: str) -> Any:
     """Parses strict JSON. Raises ValueError and RecursionError."""
     return json.loads(
-        text,
-        object_pairs_hook=_build_unique_dict,
-        parse_int=parse_exact_integer,
-        parse_constant=_reject_constant,
+        text, object_pairs_hook=_build_unique_dict, parse_int=parse_exact_integer, parse_constant=_reject_constant
     )
 
 

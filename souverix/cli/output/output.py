@@ -49,9 +49,7 @@ def escape_unprintable(text: str) -> str:
     """Replaces unprintable characters with escape sequences, such as `\\x1b`."""
     if text.isprintable():
         return text
-    return "".join(
-        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
-    )
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def styled(text: str, style: str = "") -> Text:
@@ -157,9 +155,7 @@ class Output:
         headings = [headings[index] for index in visible_columns]
         fit_to_terminal = self.format is Format.TABLE and self.stdout.is_terminal
         header = [self._render(styled(heading, "bold")) for heading in headings]
-        table = Table(
-            headings, header, shutil.get_terminal_size().columns if fit_to_terminal else None
-        )
+        table = Table(headings, header, shutil.get_terminal_size().columns if fit_to_terminal else None)
         file = self.stdout.file
 
         def write(rows: Sequence[Sequence[Cell]]) -> None:
@@ -169,26 +165,15 @@ class Output:
                 _write_csv(file, [headings])
             self._has_printed_rows = True
             rendered_rows = list(
-                zip(
-                    *(
-                        self._render_column([row[column] for row in rows])
-                        for column in visible_columns
-                    ),
-                    strict=True,
-                )
+                zip(*(self._render_column([row[column] for row in rows]) for column in visible_columns), strict=True)
             )
             previously_hidden = table.hidden_headings
             if self.format is Format.CSV:
-                values = (
-                    [cell.plain if cell.plain != EMPTY_CELL else "" for cell in row]
-                    for row in rendered_rows
-                )
+                values = ([cell.plain if cell.plain != EMPTY_CELL else "" for cell in row] for row in rendered_rows)
                 _write_csv(file, values)
             elif self.prints_names:
                 keys = get_key_columns(headings)
-                file.writelines(
-                    f"{'/'.join(row[index].plain for index in keys)}\n" for row in rendered_rows
-                )
+                file.writelines(f"{'/'.join(row[index].plain for index in keys)}\n" for row in rendered_rows)
             else:
                 file.writelines(f"{line}\n" for line in table.lines(rendered_rows))
             file.flush()

@@ -63,9 +63,7 @@ def get_key_columns(headings: Sequence[str]) -> list[int]:
 class Table:
     """A table whose rows can arrive in batches. `max_width` is the terminal width, or None for no limit."""
 
-    def __init__(
-        self, headings: Sequence[str], header: Sequence[RenderedCell], max_width: int | None
-    ) -> None:
+    def __init__(self, headings: Sequence[str], header: Sequence[RenderedCell], max_width: int | None) -> None:
         self._headings = headings
         self._header = header
         self._max_width = max_width
@@ -137,8 +135,5 @@ class Table:
 
 
 def _format_row(cells: Sequence[RenderedCell], layout: TableLayout) -> str:
-    padded_cells = [
-        cells[index].text + " " * (width - cells[index].width)
-        for index, width in layout.inline.items()
-    ]
+    padded_cells = [cells[index].text + " " * (width - cells[index].width) for index, width in layout.inline.items()]
     return _GAP.join(padded_cells).rstrip()

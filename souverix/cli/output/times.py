@@ -20,8 +20,7 @@ def parse_duration(text: str) -> Duration:
     milliseconds = parse_duration_ms(text.strip().lower())
     if milliseconds is None:
         raise BadInput(
-            f"invalid duration {text!r}",
-            "use a number with a unit (ms, s, m, h, d), such as 90s, 5m, 3.75h or 1h30m",
+            f"invalid duration {text!r}", "use a number with a unit (ms, s, m, h, d), such as 90s, 5m, 3.75h or 1h30m"
         )
     if milliseconds > MAX_DURATION_S * 1000:
         raise BadInput(f"duration {text!r} is longer than a century", "use a shorter duration")
@@ -60,8 +59,7 @@ def parse_day(text: str) -> tuple[Timestamp, Timestamp]:
         return parse_time(str(day)), parse_time(str(day + timedelta(days=1)))
     except (ValueError, OverflowError) as error:
         raise BadInput(
-            f"invalid day {text!r}",
-            "use a date such as 2026-02-24, a weekday, today or yesterday",
+            f"invalid day {text!r}", "use a date such as 2026-02-24, a weekday, today or yesterday"
         ) from error
 
 
@@ -70,9 +68,7 @@ def parse_time(text: str) -> Timestamp:
     try:
         return _to_timestamp(datetime.fromisoformat(text))
     except ValueError as error:
-        raise BadInput(
-            f"invalid time {text!r}", "use a value such as 2026-12-20 or 2026-12-20T18:00Z"
-        ) from error
+        raise BadInput(f"invalid time {text!r}", "use a value such as 2026-12-20 or 2026-12-20T18:00Z") from error
 
 
 def time_in(text: str) -> Timestamp:
@@ -94,18 +90,12 @@ def format_age(time: Timestamp | None) -> str:
         return EMPTY_CELL
     seconds = datetime.now(UTC).timestamp() - (time.seconds + time.nanos / 1e9)
     # To allow for clock skew, treat a time less than a second in the future as now.
-    return (
-        f"in {format_whole_duration(-seconds)}"
-        if seconds <= -1
-        else format_whole_duration(max(seconds, 0.0))
-    )
+    return f"in {format_whole_duration(-seconds)}" if seconds <= -1 else format_whole_duration(max(seconds, 0.0))
 
 
 def format_time(time: Timestamp) -> str:
     """Formats a timestamp as RFC 3339 in UTC, with at most millisecond precision."""
-    utc_time = datetime.fromtimestamp(time.seconds, UTC) + timedelta(
-        microseconds=time.nanos // 1000
-    )
+    utc_time = datetime.fromtimestamp(time.seconds, UTC) + timedelta(microseconds=time.nanos // 1000)
     return utc_time.isoformat(timespec="milliseconds").replace("+00:00", "Z").replace(".000Z", "Z")
 
 

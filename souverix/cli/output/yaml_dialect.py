@@ -50,9 +50,7 @@ def _construct_unique_mapping(loader: Loader, node: yaml.MappingNode) -> dict[An
                 None, None, f"key {key!r} is not a string; quote it", key_node.start_mark
             )
         if key in mapping:
-            raise yaml.constructor.ConstructorError(
-                None, None, f"duplicate key {key!r}", key_node.start_mark
-            )
+            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key!r}", key_node.start_mark)
         mapping[key] = loader.construct_object(value_node, deep=True)
     return mapping
 

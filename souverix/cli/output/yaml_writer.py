@@ -58,15 +58,11 @@ def _write_block(block: Any, prefix: str, indent: str, lines: list[str]) -> None
             if _is_block(item):
                 _write_block(item, f"{prefix}- ", nested_indent, lines)
             else:
-                lines.append(
-                    _format_simple_line(f"{prefix}- ", item) or _dump_indented([item], prefix)
-                )
+                lines.append(_format_simple_line(f"{prefix}- ", item) or _dump_indented([item], prefix))
             prefix = indent
         return
     for key, item in block.items():
-        name = (
-            _format_simple_string(key) if type(key) is str and len(key) <= _MAX_KEY_LENGTH else ""
-        )
+        name = _format_simple_string(key) if type(key) is str and len(key) <= _MAX_KEY_LENGTH else ""
         if name and _is_block(item):
             lines.append(f"{prefix}{name}:")
             child_indent = indent if type(item) is list else nested_indent

@@ -18,13 +18,7 @@ from souverix.client.rollouts import describe_restart
 from souverix.console.bundles.exports import Export
 from souverix.console.bundles.imports import Import
 from souverix.console.bundles.multipart import PartStart, iter_parts
-from souverix.console.bundles.transfers import (
-    AnyTransfer,
-    Transfer,
-    TransferStore,
-    capitalize_word,
-    describe_error,
-)
+from souverix.console.bundles.transfers import AnyTransfer, Transfer, TransferStore, capitalize_word, describe_error
 from souverix.console.form_handler import MAX_FIELD_BYTES, read_form
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages.domains import get_site
@@ -88,9 +82,7 @@ async def _show_forms(request: BundleRequest) -> PageView:
     return await _build_forms_view(request, {"to": request.http.path_params["domain"]})
 
 
-async def _build_forms_view(
-    request: BundleRequest, form: Mapping[str, str], error: str = ""
-) -> PageView:
+async def _build_forms_view(request: BundleRequest, form: Mapping[str, str], error: str = "") -> PageView:
     console = request.console
     site = await get_site(console.client)
     denial = await get_denial_reason(console.client, _EXPORT_METHOD, "")
@@ -99,9 +91,7 @@ async def _build_forms_view(
         "site": site,
         "denial": denial,
         "peers": peers,
-        "bundle_peers": [
-            peer for peer in peers if peer.HasField("export_time") or peer.HasField("import_time")
-        ],
+        "bundle_peers": [peer for peer in peers if peer.HasField("export_time") or peer.HasField("import_time")],
         "transfers": console.transfers.list_session(request.session_key),
         "token": console.form_token,
         "form": form,
@@ -192,9 +182,7 @@ async def _show_transfer(request: BundleRequest) -> PageView:
     return PageView(template, transfer.title, values, site.home_domain)
 
 
-def _split_fields(
-    change: controller_pb2.BundleChange,
-) -> tuple[list[AuditChange], list[AuditChange]]:
+def _split_fields(change: controller_pb2.BundleChange) -> tuple[list[AuditChange], list[AuditChange]]:
     """Returns the edited fields, and the fields that describe the local rollout."""
     return (
         [each for each in change.fields if not each.field.startswith("rollout.")],

@@ -95,10 +95,7 @@ class Spool:
         """Frees the disk space in the background, because that can take seconds."""
 
         def close_storage() -> None:
-            with (
-                self._lock,
-                suppress(OSError),
-            ):  # After a failed write, closing fails to flush again.
+            with self._lock, suppress(OSError):  # After a failed write, closing fails to flush again.
                 if self._storage is not None:
                     self._storage.close()
 
@@ -107,10 +104,7 @@ class Spool:
 
     def _check_space(self, size_bytes: int) -> None:
         if self.size_bytes + size_bytes > MAX_SPOOL_BYTES:
-            raise ClientError(
-                f"the console handles at most {format_size(MAX_SPOOL_BYTES)} at a time",
-                _USE_THE_CLI,
-            )
+            raise ClientError(f"the console handles at most {format_size(MAX_SPOOL_BYTES)} at a time", _USE_THE_CLI)
         if shutil.disk_usage(self._directory).free - size_bytes < MIN_FREE_BYTES:
             raise ClientError(
                 f"the console's host does not have enough free space in {self._directory}",

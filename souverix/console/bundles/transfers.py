@@ -121,9 +121,7 @@ class TransferStore:
     def add(self, session_key: str, transfer: Transfer) -> None:
         """Adds a transfer. Raises `BadInput` if `MAX_TRANSFERS` are running."""
         if len(self._entries) >= MAX_TRANSFERS:
-            idle_transfers = [
-                entry.transfer for entry in self._entries.values() if not entry.transfer.is_running
-            ]
+            idle_transfers = [entry.transfer for entry in self._entries.values() if not entry.transfer.is_running]
             if not idle_transfers:
                 raise BadInput(
                     f"you already have {MAX_TRANSFERS} exports or imports in progress",
@@ -146,9 +144,7 @@ class TransferStore:
 
     def list_session(self, session_key: str) -> list[Transfer]:
         """Returns a session's transfers, oldest first."""
-        return [
-            entry.transfer for entry in self._entries.values() if entry.session_key == session_key
-        ]
+        return [entry.transfer for entry in self._entries.values() if entry.session_key == session_key]
 
     def discard(self, transfer: Transfer) -> None:
         """Removes and closes a transfer, if it is still in the store."""

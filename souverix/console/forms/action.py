@@ -35,9 +35,7 @@ def get_target_names(form: Form) -> list[str]:
     """Returns the resource names in the form's `name` field. Raises `BadInput` if there are more than `MAX_TARGETS`."""
     names = split_lines(form.get("name", ""))
     if len(names) > MAX_TARGETS:
-        raise BadInput(
-            f"cannot change more than {MAX_TARGETS:,} resources at a time", "select fewer resources"
-        )
+        raise BadInput(f"cannot change more than {MAX_TARGETS:,} resources at a time", "select fewer resources")
     return names
 
 
@@ -68,9 +66,7 @@ class FormOutcome:
     def conflict_notices(self) -> list[str]:
         """A notice for each open conflict that the writes resolve as a side effect."""
         return [
-            f"{humanize_message(notice.capitalize())}."
-            for write in self.writes
-            for notice in conflict_notices(*write)
+            f"{humanize_message(notice.capitalize())}." for write in self.writes for notice in conflict_notices(*write)
         ]
 
     @property
@@ -95,9 +91,7 @@ class Field(NamedTuple):
     value: str = ""
     hint: str = ""
     #: Choice labels by value, or a function that loads them. Defaults to the option's choices.
-    choices: (
-        Mapping[str, str] | Callable[[AsyncClient, Form], Awaitable[Mapping[str, str]]] | None
-    ) = None
+    choices: Mapping[str, str] | Callable[[AsyncClient, Form], Awaitable[Mapping[str, str]]] | None = None
     is_required: bool = False
     #: Whether the field is collapsed under "Advanced settings" while it has its default value.
     is_advanced: bool = False
@@ -203,9 +197,7 @@ def simplify_denial(text: str) -> str:
     return re.split("(?: with)?: souverixctl ", text)[0]
 
 
-async def get_denial_reasons(
-    client: AsyncClient, method: str, root: str, domains: set[str]
-) -> dict[str, str]:
+async def get_denial_reasons(client: AsyncClient, method: str, root: str, domains: set[str]) -> dict[str, str]:
     """Checks a permission in several domains, and returns the denial reason for each domain that denies it.
 
     Args:
@@ -217,7 +209,5 @@ async def get_denial_reasons(
     """
     if not domains or not await get_denial_reason(client, method, root):
         return {}
-    reasons = {
-        domain: await get_denial_reason(client, method, domain) for domain in sorted(domains)
-    }
+    reasons = {domain: await get_denial_reason(client, method, domain) for domain in sorted(domains)}
     return {domain: reason for domain, reason in reasons.items() if reason}

@@ -71,20 +71,14 @@ class CommandLine:
         self.flags = {flag for parameter in command.params for flag in parameter.opts}
         self._placeholders = PLACEHOLDER.findall(action.command)
         allowed_options = safe_options(command)
-        self.options = {
-            name: allowed_options[name]
-            for name in allowed_options
-            if name not in self._placeholders
-        }
+        self.options = {name: allowed_options[name] for name in allowed_options if name not in self._placeholders}
         self.fields = {field.name: field for field in action.fields}
         for name in (*self._placeholders, *self.options.keys() & {"etag"}):
             self.fields.setdefault(name, Field(name))
         reason = Field("reason", "Reason (for the audit log)", is_required=action.needs_reason)
         self.fields.setdefault("reason", reason)
         fixed_options = {word[2:] for word in self._words if word.startswith("--")}
-        unsafe_parameters = (
-            self.fields.keys() - self._placeholders | fixed_options
-        ) - allowed_options.keys()
+        unsafe_parameters = (self.fields.keys() - self._placeholders | fixed_options) - allowed_options.keys()
         for parameter in command.params:
             if isinstance(parameter, click.Argument) and not is_safe(parameter):
                 unsafe_parameters.add(parameter.human_readable_name)
@@ -103,13 +97,10 @@ class CommandLine:
         names, etags = values.get("name") or [""], values.get("etag", ())
         if len(etags) not in (0, len(names)):
             raise BadInput(
-                "the URL must contain one etag for each selected resource",
-                "go back and select the resources again",
+                "the URL must contain one etag for each selected resource", "go back and select the resources again"
             )
         return {
-            name: self._build_arguments(
-                {**values, "name": split_lines(name), "etag": split_lines(etag)}
-            )
+            name: self._build_arguments({**values, "name": split_lines(name), "etag": split_lines(etag)})
             for name, etag in zip_longest(map(abbreviate_name, names), etags, fillvalue="")
         }
 
@@ -127,14 +118,10 @@ class CommandLine:
             if (placeholder := PLACEHOLDER.fullmatch(word)) and not previous.startswith("--"):
                 arguments += values.get(placeholder[1], ())
             else:
-                arguments.append(
-                    PLACEHOLDER.sub(lambda match: " ".join(values.get(match[1], ())), word)
-                )
+                arguments.append(PLACEHOLDER.sub(lambda match: " ".join(values.get(match[1], ())), word))
         for name in self.fields:
             if name in self.options and (field_values := values.get(name)):
-                for value in (
-                    field_values if self.options[name].multiple else [" ".join(field_values)]
-                ):
+                for value in field_values if self.options[name].multiple else [" ".join(field_values)]:
                     arguments += self._build_option(name, value)
         return arguments
 

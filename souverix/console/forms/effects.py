@@ -14,9 +14,7 @@ MAX_WAIT_S = 4.0
 POLL_INTERVAL_S = 0.2
 
 
-async def poll_until(
-    client: AsyncClient, request: Any, condition: Callable[[Any], bool]
-) -> tuple[Any, bool]:
+async def poll_until(client: AsyncClient, request: Any, condition: Callable[[Any], bool]) -> tuple[Any, bool]:
     """Repeats a read request until its reply satisfies `condition`, an error occurs, or `MAX_WAIT_S` has passed.
 
     Returns:

@@ -10,10 +10,7 @@ from souverix.console import display
 from souverix.console.forms.action import Form, FormAction, FormOutcome, split_lines
 from souverix.console.forms.command_line import CommandLine, InvalidFieldValue
 
-PREVIEW_CHANGED = (
-    "The preview has changed since you last saw it. No changes were made. Review it and "
-    "confirm again."
-)
+PREVIEW_CHANGED = "The preview has changed since you last saw it. No changes were made. Review it and confirm again."
 
 _FLAG = re.compile(r"(?<![\w'-])--([a-z][a-z-]+)")
 #: Matches an API field or method name that is the subject of a message.
@@ -31,14 +28,10 @@ def format_message(command_line: CommandLine | None, text: str) -> str:
         field = command_line.fields.get(match[1]) if command_line else None
         return f"“{field.label if field and field.label else match[1].replace('-', ' ')}”"
 
-    first_clause, *other_clauses = _API_SUBJECT.sub(
-        "this ", _FIELD_BEFORE_VALUE.sub("", text)
-    ).split("; ")
+    first_clause, *other_clauses = _API_SUBJECT.sub("this ", _FIELD_BEFORE_VALUE.sub("", text)).split("; ")
     # Capitalize only a plain word, because IDs are case-sensitive.
     first_clause = re.sub("^[a-z]+,? ", lambda match: match[0].capitalize(), first_clause)
-    text = "; ".join(
-        [first_clause, *(clause for clause in other_clauses if not _IRRELEVANT_HINT.search(clause))]
-    )
+    text = "; ".join([first_clause, *(clause for clause in other_clauses if not _IRRELEVANT_HINT.search(clause))])
     text = display.humanize_message(_FLAG.sub(replace_flag, text))
     return f"{text.removesuffix('.')}."
 
@@ -64,9 +57,7 @@ def find_error_field(command_line: CommandLine, form: Form, error: ClientError) 
     if isinstance(error, ApiError):
         path = re.findall(r"\w+", error.metadata.get("field", ""))
         candidates += [
-            name
-            for name, option in command_line.options.items()
-            if str(option.name).split("__")[-1] in path
+            name for name, option in command_line.options.items() if str(option.name).split("__")[-1] in path
         ]
         # The error does not identify the invalid filter, so blame a filter field only if exactly one is filled in.
         filters = [name for name in ("filter", "wave", "condition") if form.get(name)]
@@ -81,31 +72,16 @@ def find_error_field(command_line: CommandLine, form: Form, error: ClientError) 
             if any(repr(value) in error.message for value in split_lines(form.get(name, "")))
         ]
     if key := re.match(r"the value of (\S+?),? ", error.message):
-        candidates += [
-            name
-            for name in command_line.fields
-            if f"{key[1]}=" in form.get(name, "").replace(" ", "")
-        ]
-    return next(
-        (
-            name
-            for name in candidates
-            if name in command_line.fields and command_line.fields[name].label
-        ),
-        "",
-    )
+        candidates += [name for name in command_line.fields if f"{key[1]}=" in form.get(name, "").replace(" ", "")]
+    return next((name for name in candidates if name in command_line.fields and command_line.fields[name].label), "")
 
 
-def format_default_notice(
-    action: FormAction, command_line: CommandLine, outcome: FormOutcome
-) -> str:
+def format_default_notice(action: FormAction, command_line: CommandLine, outcome: FormOutcome) -> str:
     """Returns the success message for an action that does not define its own."""
     count = len(outcome.writes)
     # Avoid the word "done", because nodes and other controllers apply the write asynchronously and may fail.
     summary = f"Request accepted: {action.title}{f' ({count:,} resources)' if count > 1 else ''}."
-    return " ".join(
-        [summary, *(format_message(command_line, warning) for warning in outcome.warnings)]
-    )
+    return " ".join([summary, *(format_message(command_line, warning) for warning in outcome.warnings)])
 
 
 def format_caveats(outcome: FormOutcome) -> str:
@@ -118,11 +94,7 @@ def format_caveats(outcome: FormOutcome) -> str:
         ),
         "arrival_pending": " The change will appear once it has been replicated to this controller.",
     }
-    notes = [
-        text
-        for flag, text in caveats.items()
-        if any(getattr(receipt, flag) for receipt in receipts)
-    ]
+    notes = [text for flag, text in caveats.items() if any(getattr(receipt, flag) for receipt in receipts)]
     if closed_conflicts := outcome.conflict_notices:
         notes.append(
             f" {closed_conflicts[0]}"

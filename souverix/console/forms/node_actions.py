@@ -9,10 +9,7 @@ _SELECTION = (Field("domain"), Field("filter"))
 #: Actions that send a command to nodes.
 COMMANDS = {
     "ping": FormAction(
-        "Ping",
-        "Tests connectivity with a round trip to the node's agent.",
-        "command ping {name}",
-        _SELECTION,
+        "Ping", "Tests connectivity with a round trip to the node's agent.", "command ping {name}", _SELECTION
     ),
     "apply-desired-state": FormAction(
         "Apply desired state",
@@ -46,20 +43,13 @@ TRANSITIONS = {
         ),
     ),
     "leave-maintenance": FormAction(
-        "End maintenance",
-        "Returns the node to service.",
-        "set lifecycle {name} leave-maintenance",
-        _SELECTION,
+        "End maintenance", "Returns the node to service.", "set lifecycle {name} leave-maintenance", _SELECTION
     ),
     "quarantine": FormAction(
         "Quarantine",
-        "Isolates the node until a user releases it. The node receives no changes and accepts only "
-        "read-only commands.",
+        "Isolates the node until a user releases it. The node receives no changes and accepts only read-only commands.",
         "set lifecycle {name} quarantine",
-        (
-            *_SELECTION,
-            Field("exit-condition", "Exit condition", "an operator has inspected the node"),
-        ),
+        (*_SELECTION, Field("exit-condition", "Exit condition", "an operator has inspected the node")),
         needs_reason=True,
     ),
     "release-from-quarantine": FormAction(

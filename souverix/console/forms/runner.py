@@ -54,9 +54,7 @@ async def run_command(
     def run_all() -> None:
         for name, arguments in arguments_by_target.items():
             try:
-                with command_line.verb.make_context(
-                    command_line.verb.name, [*flags, *arguments]
-                ) as context:
+                with command_line.verb.make_context(command_line.verb.name, [*flags, *arguments]) as context:
                     command_line.verb.run(session, context, "console")
             except click.UsageError as error:
                 raise BadInput(error.format_message()) from error
@@ -70,11 +68,7 @@ async def run_command(
     await asyncio.get_running_loop().run_in_executor(_THREAD_POOL, run_all)
     if not outcome.writes:
         errors = outcome.failures.values()
-        raise max(
-            errors,
-            key=lambda error: error.outcome_unknown,
-            default=BadInput("no matching resources found"),
-        )
+        raise max(errors, key=lambda error: error.outcome_unknown, default=BadInput("no matching resources found"))
     outcome.node_count = session.changed_node_count
     return outcome
 
@@ -102,9 +96,7 @@ class _BlockingClient:
         # Guarantee that a preview never writes, even if the command mishandles --dry-run.
         request.validate_only = not self._write_id
         if self._write_id:
-            content = (
-                f"{self._write_id} {type(request).__name__} {name or len(self._outcome.writes)}"
-            )
+            content = f"{self._write_id} {type(request).__name__} {name or len(self._outcome.writes)}"
             request.request_id = hashlib.sha256(content.encode()).hexdigest()[:32]
         try:
             reply = self._wait(self._client.call(request), is_write=bool(self._write_id))
@@ -121,8 +113,7 @@ class _BlockingClient:
         reply = self._wait(self._client.fetch_all(request, limit))
         if reply.next_page_token:
             raise BadInput(
-                f"{reply.total_size:,} nodes match, but the console can change at most "
-                f"{MAX_TARGETS:,} at a time",
+                f"{reply.total_size:,} nodes match, but the console can change at most {MAX_TARGETS:,} at a time",
                 "narrow the filter, or use the command line",
             )
         return reply

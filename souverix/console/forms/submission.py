@@ -61,14 +61,11 @@ class FormSubmission:
         self._names = get_target_names(form)
         if not self._are_targets_visible():
             raise BadInput(
-                "the URL does not identify which resources to change",
-                "go back and select the resources again",
+                "the URL does not identify which resources to change", "go back and select the resources again"
             )
         #: Error messages by field name. The empty key is for errors that apply to the whole form.
         self._errors: dict[str, str] = {}
-        self._page: dict[str, Any] = dict.fromkeys(
-            ("outcome", "panel", "previewed", "lines", "alert", "changes"), ""
-        )
+        self._page: dict[str, Any] = dict.fromkeys(("outcome", "panel", "previewed", "lines", "alert", "changes"), "")
 
     async def handle(self, *, is_submitted: bool) -> FormResponse:
         """Returns the form with a preview or errors, or performs the write if `is_submitted` and the preview is
@@ -97,19 +94,12 @@ class FormSubmission:
             if draft.values is None:
                 self._page["alert"] = draft.alert or is_submitted * "No changes to save."
                 self._page["lines"] = list(
-                    map(
-                        command_line.format_command,
-                        command_line.build_runs({"name": self._names}).values(),
-                    )
+                    map(command_line.format_command, command_line.build_runs({"name": self._names}).values())
                 )
             else:
-                placeholders = {
-                    name: [name.upper()] for name in missing_fields - command_line.options.keys()
-                }
+                placeholders = {name: [name.upper()] for name in missing_fields - command_line.options.keys()}
                 arguments_by_target = command_line.build_runs({**draft.values, **placeholders})
-                self._page["lines"] = list(
-                    map(command_line.format_command, arguments_by_target.values())
-                )
+                self._page["lines"] = list(map(command_line.format_command, arguments_by_target.values()))
                 if missing_fields <= {"reason"}:
                     await self._preview(draft.values)
                     if is_submitted and not missing_fields and self._is_confirmed():
@@ -137,44 +127,31 @@ class FormSubmission:
         # The user enters the reason when confirming, so the dry run uses a placeholder.
         if command_line.is_required("reason") and not values.get("reason"):
             values = {**values, "reason": ["not confirmed yet"]}
-        outcome = await run_command(
-            self._client, command_line, command_line.build_runs(values), self._form
-        )
+        outcome = await run_command(self._client, command_line, command_line.build_runs(values), self._form)
         await self._display_outcome(outcome, action.preview)
         # Confirmation is tied to a digest of the previewed values. The default preview shows only the targets, so in
         # that case the digest omits the visible fields, and editing them does not require a new preview.
         previewed_values = {
             name: values.get(name)
             for name in command_line.fields
-            if name != "reason"
-            and (action.preview or self._page["changes"] or not command_line.fields[name].label)
+            if name != "reason" and (action.preview or self._page["changes"] or not command_line.fields[name].label)
         }
         targets = [getattr(write.request, "name", "") for write in outcome.writes]
         self._page["previewed"] = compute_digest(
-            previewed_values,
-            targets,
-            _count_nodes(outcome),
-            outcome.node_count,
-            outcome.conflict_notices,
+            previewed_values, targets, _count_nodes(outcome), outcome.node_count, outcome.conflict_notices
         )
 
     def _is_confirmed(self) -> bool:
         """Returns whether the user confirmed the current preview. Sets an alert if the preview has changed."""
         confirmed_digest = self._form.get("previewed")
-        if (
-            confirmed_digest
-            and confirmed_digest != self._page["previewed"]
-            and not self._page["alert"]
-        ):
+        if confirmed_digest and confirmed_digest != self._page["previewed"] and not self._page["alert"]:
             self._page["alert"] = messages.PREVIEW_CHANGED
         return bool(confirmed_digest == self._page["previewed"])
 
     async def _write(self, values: FormValues) -> FormResponse:
         action, arguments_by_target = self._action, self._line.build_runs(values)
         write_id = compute_digest(self._form["form_id"], action.command, arguments_by_target)
-        outcome = await run_command(
-            self._client, self._line, arguments_by_target, self._form, write_id
-        )
+        outcome = await run_command(self._client, self._line, arguments_by_target, self._form, write_id)
         notice = messages.format_default_notice(action, self._line, outcome)
         # The write has already succeeded, so a failed follow-up read must not be reported as an error.
         with suppress(ClientError):
@@ -184,29 +161,21 @@ class FormSubmission:
         notice += messages.format_caveats(outcome)
         if action.result or outcome.failures:
             return FormResponse(await self._build_view(), notice=notice)
-        return FormResponse(
-            url=get_created_resource_url(outcome) or self._form["back"], notice=notice
-        )
+        return FormResponse(url=get_created_resource_url(outcome) or self._form["back"], notice=notice)
 
     async def _display_outcome(self, outcome: FormOutcome, panel: Panel | None) -> None:
         failures = defaultdict(list)
         for name, error in outcome.failures.items():
             failures[messages.format_error(self._line, error)].append(name)
         replies = [write.reply for write in outcome.writes]
-        transitions = (
-            reply for reply in replies if isinstance(reply, node_pb2.TransitionNodeResponse)
-        )
+        transitions = (reply for reply in replies if isinstance(reply, node_pb2.TransitionNodeResponse))
         self._page |= {
             "outcome": outcome,
             "panel": "",
             "failures": failures,
-            "warnings": [
-                messages.format_message(self._line, warning) for warning in outcome.warnings
-            ],
+            "warnings": [messages.format_message(self._line, warning) for warning in outcome.warnings],
             "node_count": _count_nodes(outcome),
-            "forecasts": [
-                forecast for reply in replies for forecast in getattr(reply, "forecasts", ())
-            ],
+            "forecasts": [forecast for reply in replies for forecast in getattr(reply, "forecasts", ())],
             "domains": Counter(reply.node.domain for reply in transitions),
         }
         if panel:
@@ -248,9 +217,7 @@ class FormSubmission:
         elif option and option.is_flag:
             kind = "checkbox"
         elif option and isinstance(option.type, click.Choice):
-            choices = {
-                choice: choice.replace("-", " ").capitalize() for choice in option.type.choices
-            }
+            choices = {choice: choice.replace("-", " ").capitalize() for choice in option.type.choices}
         elif option and option.type.name.startswith("integer"):
             kind = "number"
         is_default = value == field.value or (kind, value) == ("checkbox", "no")

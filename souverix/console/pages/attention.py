@@ -12,23 +12,14 @@ from urllib.parse import quote, urlencode
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
-from souverix.console.display import (
-    enum_label,
-    humanize_message,
-    humanize_name,
-    parse_time,
-    short_name,
-)
+from souverix.console.display import enum_label, humanize_message, humanize_name, parse_time, short_name
 from souverix.console.forms.action import get_denial_reasons
 from souverix.console.lists import Columns, fetch_page
 from souverix.console.view import PageView
 from souverix.v1 import attention_pb2
 
 #: The states of attention items that a user has dismissed.
-DISMISSED_STATES = (
-    attention_pb2.ATTENTION_STATE_ACKNOWLEDGED,
-    attention_pb2.ATTENTION_STATE_SNOOZED,
-)
+DISMISSED_STATES = (attention_pb2.ATTENTION_STATE_ACKNOWLEDGED, attention_pb2.ATTENTION_STATE_SNOOZED)
 
 
 class NextStepLink(NamedTuple):
@@ -51,12 +42,8 @@ _REPLICAS = NextStepLink("View replicas", "/replicas")
 #: Next steps by attention kind label. Kinds that are not listed concern a node, and link to its page.
 NEXT_STEPS = {
     "node drift": NextStepLink("View drift", "/nodes/{id}"),
-    "node quarantined": NextStepLink(
-        "Release", "/do/release-from-quarantine?name=nodes/{id}&back={back}"
-    ),
-    "maintenance overdue": NextStepLink(
-        "End maintenance", "/do/leave-maintenance?name=nodes/{id}&back={back}"
-    ),
+    "node quarantined": NextStepLink("Release", "/do/release-from-quarantine?name=nodes/{id}&back={back}"),
+    "maintenance overdue": NextStepLink("End maintenance", "/do/leave-maintenance?name=nodes/{id}&back={back}"),
     "command unsuccessful": NextStepLink("View results", "/commands/{id}"),
     "conflict open": NextStepLink("Resolve", "conflicts?id={id}"),
     "rollout blocked": NextStepLink("View rollout", "rollouts/{id}"),
@@ -148,9 +135,7 @@ def kind_step_link(summary: attention_pb2.AttentionKindSummary, domain: str) -> 
     return step._replace(url=f"/domains/{domain}/{step.url}") if step else None
 
 
-def kind_items_url(
-    summary: attention_pb2.AttentionKindSummary, domain: str, state: str = ""
-) -> str:
+def kind_items_url(summary: attention_pb2.AttentionKindSummary, domain: str, state: str = "") -> str:
     """Returns the URL that lists the items of a kind. `state` selects the tab."""
     query = {"kind": enum_label(summary, "kind").lower().replace(" ", "-")}
     if state:
@@ -165,11 +150,7 @@ def format_cause(item: attention_pb2.AttentionItem) -> str:
     if detail and item.title.endswith(prefix.removeprefix("the rollout")):
         cause = detail
     cause = re.sub(r"(policy of )?\bpolicies/", "policy ", cause)
-    return re.sub(
-        r"(?<!\S)[a-z]+(_[a-z]+)+(?=[,; ]|$)",
-        lambda match: humanize_name(match[0]),
-        humanize_message(cause),
-    )
+    return re.sub(r"(?<!\S)[a-z]+(_[a-z]+)+(?=[,; ]|$)", lambda match: humanize_name(match[0]), humanize_message(cause))
 
 
 def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextStepLink:
@@ -182,9 +163,7 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
     if kind == "vulnerability":
         match shlex.split(item.next_step)[1:]:
             case ["create" | "set" as verb, "policy", name, *options] if return_url:
-                return NextStepLink(
-                    "Roll out the fix", _build_policy_form_url(verb, name, options, return_url)
-                )
+                return NextStepLink("Roll out the fix", _build_policy_form_url(verb, name, options, return_url))
             case ["set", "desired-state", node, *_] | ["command", "apply-desired", node]:
                 return NextStepLink(_NODE.text, f"/nodes/{quote(node)}")
             case ["rollout", "status", name]:
@@ -192,12 +171,8 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
                 rollout_id = policy if owner == item.domain else f"{owner}.{policy}"
                 return NextStepLink("View rollout", f"{domain_url}rollouts/{quote(rollout_id)}")
             case ["get", "affected-nodes", vulnerability, *_]:
-                return NextStepLink(
-                    "View nodes", f"{domain_url}vulnerabilities/{quote(vulnerability)}"
-                )
-    is_about_nodes = all(
-        example.startswith("nodes/") for example in item.examples or [item.resource]
-    )
+                return NextStepLink("View nodes", f"{domain_url}vulnerabilities/{quote(vulnerability)}")
+    is_about_nodes = all(example.startswith("nodes/") for example in item.examples or [item.resource])
     if is_about_nodes and (item.examples or item.node_count > 1):
         text, node_filter = "View nodes", _build_node_filter(item)
         if not node_filter:
@@ -206,24 +181,16 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
         query = urlencode({"filter": f"domain = {item.domain} AND ({node_filter})"})
         return NextStepLink(text, f"{domain_url}nodes?{query}")
     step = (_GROUP_STEPS.get(kind) if item.examples else None) or NEXT_STEPS.get(kind, _CONTROLLERS)
-    if is_about_nodes and (
-        step is _CONTROLLERS or (step.url.startswith("/do/") and not return_url)
-    ):
+    if is_about_nodes and (step is _CONTROLLERS or (step.url.startswith("/do/") and not return_url)):
         step = _NODE
-    if (
-        "jobs" in item.resource.split("/")[-2:-1]
-        and kind == "rollout blocked"
-        and not item.examples
-    ):
+    if "jobs" in item.resource.split("/")[-2:-1] and kind == "rollout blocked" and not item.examples:
         step = step._replace(url="jobs/{id}")
     if kind == "revoked caller" and item.next_step.endswith("--kind controller-revoked"):
         # The revocations page lists only certificates. The overview marks the domains of revoked controllers.
         step = NextStepLink("View domains", f"/domains/{item.domain}")
     elif kind == "revoked caller" and item.next_step.startswith("souverixctl get audit"):
         step = _AUDIT
-    url = step.url.format(
-        domain=item.domain, id=quote(short_name(item.resource)), back=quote(return_url)
-    )
+    url = step.url.format(domain=item.domain, id=quote(short_name(item.resource)), back=quote(return_url))
     return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 
 
@@ -269,21 +236,13 @@ async def summarize_open_items(
     return await client.call(_build_request(domain, as_of_time))
 
 
-def _build_request(
-    domain: str, as_of_time: Timestamp | None
-) -> attention_pb2.ListAttentionItemsRequest:
+def _build_request(domain: str, as_of_time: Timestamp | None) -> attention_pb2.ListAttentionItemsRequest:
     return attention_pb2.ListAttentionItemsRequest(
-        domain=domain,
-        include_subtree=True,
-        as_of_time=as_of_time,
-        summarize_kinds=True,
-        page_size=1,
+        domain=domain, include_subtree=True, as_of_time=as_of_time, summarize_kinds=True, page_size=1
     )
 
 
-async def list_items(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_items(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the open or dismissed attention items in a domain's subtree, most urgent first.
 
     The page has one row per kind, so that a widespread problem cannot bury a rare one. The `kind` parameter, such as

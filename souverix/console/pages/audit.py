@@ -27,9 +27,7 @@ MAX_VISIBLE_CHANGES = 3
 _COLLAPSED_SUFFIXES = ("existence.exists", "_hash", ".certificate", ".key_id")
 
 #: Matches a field path into a map with user-defined keys and values.
-_USER_DATA = re.compile(
-    r"(.*?(?:configuration|labels|annotations|files|components))\.(.*)", re.DOTALL
-)
+_USER_DATA = re.compile(r"(.*?(?:configuration|labels|annotations|files|components))\.(.*)", re.DOTALL)
 
 
 def field_parts(path: str) -> tuple[str, str]:
@@ -43,11 +41,7 @@ def field_parts(path: str) -> tuple[str, str]:
 
 def format_value(path: str, value: str) -> str:
     """Formats an enum value or timestamp for display. User-defined values are returned unchanged."""
-    return (
-        value
-        if _USER_DATA.fullmatch(path) or " " in value or "/" in value
-        else humanize_message(value)
-    )
+    return value if _USER_DATA.fullmatch(path) or " " in value or "/" in value else humanize_message(value)
 
 
 def resource_parts(name: str) -> tuple[str, str]:
@@ -57,13 +51,11 @@ def resource_parts(name: str) -> tuple[str, str]:
     return (kind, resource_id) if slash else ("", collection)
 
 
-def split_changes(
-    record: audit_pb2.AuditRecord,
-) -> tuple[list[audit_pb2.AuditChange], list[audit_pb2.AuditChange]]:
+def split_changes(record: audit_pb2.AuditRecord) -> tuple[list[audit_pb2.AuditChange], list[audit_pb2.AuditChange]]:
     """Splits a record's changes into a visible list and a collapsed list."""
-    visible_changes = [
-        change for change in record.changes if not change.field.endswith(_COLLAPSED_SUFFIXES)
-    ][:MAX_VISIBLE_CHANGES]
+    visible_changes = [change for change in record.changes if not change.field.endswith(_COLLAPSED_SUFFIXES)][
+        :MAX_VISIBLE_CHANGES
+    ]
     return visible_changes, [change for change in record.changes if change not in visible_changes]
 
 
@@ -95,9 +87,7 @@ COLUMNS: Columns = {
 }
 
 
-async def list_entries(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_entries(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the audit entries in a domain's subtree that match the filters, newest first."""
     domain = path["domain"]
     request = audit_pb2.ListAuditEntriesRequest(

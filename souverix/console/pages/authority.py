@@ -24,9 +24,7 @@ class AuthorityDetails(NamedTuple):
 async def load_authority(client: AsyncClient, domain_id: str) -> AuthorityDetails:
     """Loads a domain's current authority details."""
     domain_reply = await client.call(
-        domain_pb2.GetDomainRequest(
-            name=f"domains/{domain_id}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-        )
+        domain_pb2.GetDomainRequest(name=f"domains/{domain_id}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     )
     domain = domain_reply.domain
     ancestors = [
@@ -106,8 +104,7 @@ async def _build_cancel_notice(client: AsyncClient, outcome: FormOutcome) -> str
 
 _TRANSFER = FormAction(
     "Transfer authority",
-    "Makes another controller the master-of-record for this domain. Nodes stay connected to their "
-    "current controller.",
+    "Makes another controller the master-of-record for this domain. Nodes stay connected to their current controller.",
     "federation transfer-authority {domain} --to {to}",
     preview=Panel("transfer-preview", _load_transfer_preview),
     notice=_build_transfer_notice,

@@ -24,11 +24,7 @@ def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
     """Draws a stacked bar of node counts by connectivity mode, with the percentages in its accessible label."""
     by_mode: dict[int, int] = {entry.mode: entry.node_count for entry in counts if entry.node_count}
     return draw_share_bar(
-        [
-            (style.css_class, style.label, by_mode[mode])
-            for mode, style in MODES.items()
-            if mode in by_mode
-        ]
+        [(style.css_class, style.label, by_mode[mode]) for mode, style in MODES.items() if mode in by_mode]
     )
 
 
@@ -49,12 +45,7 @@ def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> M
         total: The number of all nodes, including those that have not started.
     """
     remaining_count = total - done - failed - in_progress
-    segments = [
-        ("done", done),
-        ("failed", failed),
-        ("arrived", in_progress),
-        ("left", remaining_count),
-    ]
+    segments = [("done", done), ("failed", failed), ("arrived", in_progress), ("left", remaining_count)]
     return _draw_bar(segments, f"{done} of {total} updated, {failed} failed")
 
 
@@ -106,13 +97,7 @@ def draw_time_series(
     return Markup(
         '<div class="trend verbatim"><span>{}</span><svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img"'
         ' aria-label="{}">{}</svg><span>0</span></div>'
-    ).format(
-        format_value(axis_max),
-        WIDTH,
-        HEIGHT,
-        f"peak {format_value(peak)}",
-        Markup("").join(elements),
-    )
+    ).format(format_value(axis_max), WIDTH, HEIGHT, f"peak {format_value(peak)}", Markup("").join(elements))
 
 
 def _draw_bar(segments: Sequence[tuple[str, float]], label: str) -> Markup:

@@ -14,9 +14,7 @@ from souverix.console.view import PageView
 from souverix.v1 import command_pb2
 
 
-async def show_command(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_command(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows a command and its deliveries, optionally filtered by state."""
     name, state = f"commands/{path['command']}", query.get("state", "")
     command = (await client.call(command_pb2.GetCommandRequest(name=name))).command
@@ -50,10 +48,7 @@ async def show_command(
 def format_action(action: command_pb2.Action) -> str:
     """Formats a command's action, such as "restart gateway"."""
     kind = action.WhichOneof("action") or "unknown"
-    detail = {
-        "restart": action.restart.component,
-        "run_script": action.run_script.script,
-    }.get(kind, "")
+    detail = {"restart": action.restart.component, "run_script": action.run_script.script}.get(kind, "")
     return f"{kind.replace('_', ' ')} {detail}".strip()
 
 

@@ -51,9 +51,7 @@ class StateComparison(NamedTuple):
 
 def field_label(path: str) -> str:
     """Shortens the path of a component's field for display, to "sip version" or "sip:log.level"."""
-    match = re.fullmatch(
-        r'components\.("[^"]+"|[^.]+)\.(?:configuration\.(.+)|(?:target_)?(.+))', path
-    )
+    match = re.fullmatch(r'components\.("[^"]+"|[^.]+)\.(?:configuration\.(.+)|(?:target_)?(.+))', path)
     if match is None:
         return path
     component = match[1].strip('"')
@@ -69,16 +67,13 @@ def compare(node: node_pb2.Node) -> StateComparison:
         for waived_drift in node.drift.waived
         for row in _waived_rows(waived_drift)
     ]
-    listed_fields = {
-        row.field for row in (*drifted_rows, *(waived_row.row for waived_row in waived_rows))
-    }
+    listed_fields = {row.field for row in (*drifted_rows, *(waived_row.row for waived_row in waived_rows))}
     config = node.drift.config_drift
     omitted_count = max(0, config.objects - len(config.details))
     matching_rows = [
         _with_source(row, sources)
         for row in _all_component_rows(node)
-        if not _is_covered_by_paths(row.field, listed_fields)
-        and (row.desired == row.actual or not omitted_count)
+        if not _is_covered_by_paths(row.field, listed_fields) and (row.desired == row.actual or not omitted_count)
     ]
     return StateComparison(drifted_rows, waived_rows, matching_rows, omitted_count)
 
@@ -127,11 +122,7 @@ def _build_component_row(component: drift_pb2.ComponentDrift) -> DriftRow:
 def _format_actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> str:
     """Formats the actual value, appending the kind of mismatch if the installed content is corrupt or modified."""
     has_content_mismatch = drift.impact in ("damaged", "other_content", "changed")
-    return (
-        f"{drift.actual}, {drift.impact.replace('_', ' ')}"
-        if has_content_mismatch
-        else drift.actual
-    )
+    return f"{drift.actual}, {drift.impact.replace('_', ' ')}" if has_content_mismatch else drift.actual
 
 
 def _build_configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
@@ -146,19 +137,11 @@ def _build_configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
 def _build_policy_row(policy: drift_pb2.PolicyDrift) -> DriftRow:
     desired_policy = f"{policy.policy} {policy.policy_version}".strip()
     actual = f"{policy.actual_policy} {policy.actual_version}".strip()
-    return DriftRow(
-        "policy",
-        desired_policy,
-        actual,
-        enum_label(policy, "severity"),
-        explain_path="governing_policy",
-    )
+    return DriftRow("policy", desired_policy, actual, enum_label(policy, "severity"), explain_path="governing_policy")
 
 
 def _limit_row(value: drift_pb2.ValueDrift) -> DriftRow:
-    return DriftRow(
-        value.value, value.limit, value.actual, enum_label(value, "severity"), value.policy
-    )
+    return DriftRow(value.value, value.limit, value.actual, enum_label(value, "severity"), value.policy)
 
 
 def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
@@ -170,9 +153,7 @@ def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
         actual_state = states.get(name, node_pb2.ComponentState())
         if desired_spec.target_version or actual_state.version:
             yield DriftRow(
-                _get_component_path(name, "target_version"),
-                desired_spec.target_version or "any",
-                actual_state.version,
+                _get_component_path(name, "target_version"), desired_spec.target_version or "any", actual_state.version
             )
         desired_config, actual_config = (
             _flatten_configuration(desired_spec.configuration),
@@ -223,13 +204,9 @@ def _is_covered_by_paths(field: str, paths: set[str]) -> bool:
 def _with_source(row: DriftRow, sources: Mapping[str, str]) -> DriftRow:
     """Adds two details to a row: the policy or node that set the desired value, and the "why?" link's field path."""
     field = row.field
-    outermost_path = min(
-        (path for path in sources if _is_covered_by_paths(field, {path})), key=len, default=""
-    )
+    outermost_path = min((path for path in sources if _is_covered_by_paths(field, {path})), key=len, default="")
     if not outermost_path:
         return row
     # An undeclared key has no source, but still links to the explanation page.
     source = sources.get(field, sources[outermost_path]) if row.desired else ""
-    return row._replace(
-        source=source, explain_path=f"effective_desired_state.desired_state.{field}"
-    )
+    return row._replace(source=source, explain_path=f"effective_desired_state.desired_state.{field}")

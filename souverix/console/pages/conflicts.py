@@ -33,20 +33,14 @@ def compare(conflict: conflict_pb2.Conflict) -> list[ConflictRow]:
     """Returns a row for every field in a conflict's values, with the differing fields first."""
     # Protobuf JSON omits false values, so a deletion (exists=false) would otherwise have no fields.
     default_fields = {"exists": False} if conflict.aspect == aspect_names.EXISTENCE else {}
-    values = [
-        dict(_iter_leaves(default_fields | MessageToDict(side.value))) for side in conflict.values
-    ]
+    values = [dict(_iter_leaves(default_fields | MessageToDict(side.value))) for side in conflict.values]
     rows = []
     for path in sorted({path for value in values for path in value}):
         field_values = [value.get(path) for value in values]
         json_texts = [
-            None if field_value is None else json.dumps(field_value, sort_keys=True)
-            for field_value in field_values
+            None if field_value is None else json.dumps(field_value, sort_keys=True) for field_value in field_values
         ]
-        texts = [
-            None if field_value is None else _format_value(field_value)
-            for field_value in field_values
-        ]
+        texts = [None if field_value is None else _format_value(field_value) for field_value in field_values]
         # Fall back to JSON if different values, such as 1 and "1", would look the same.
         cells = texts if len(set(texts)) == len(set(json_texts)) else json_texts
         rows.append(ConflictRow(".".join(path), tuple(cells), len(set(json_texts)) > 1))
@@ -82,31 +76,23 @@ COLUMNS: Columns = {
         f"{side.principal} at {side.controller}" for side in conflict.values
     ),
     "Differences": lambda conflict: "\n".join(
-        f"{row.path}: {' | '.join(text or '(none)' for text in row.texts)}"
-        for row in compare(conflict)
-        if row.differs
+        f"{row.path}: {' | '.join(text or '(none)' for text in row.texts)}" for row in compare(conflict) if row.differs
     ),
     "Win reason": lambda conflict: conflict.win_explanation,
 }
 
 
-async def list_conflicts(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_conflicts(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the open or resolved conflicts in a domain's subtree, newest first, or only the conflict given by `id`."""
     domain, as_of_time = path["domain"], parse_time(query.get("at", ""))
     state, conflict_id = query.get("state", ""), "" if as_of_time else query.get("id", "")
     comparisons = {}
     if conflict_id:
-        conflict_reply = await client.call(
-            conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict_id}")
-        )
+        conflict_reply = await client.call(conflict_pb2.GetConflictRequest(name=f"conflicts/{conflict_id}"))
         listing = paginate([conflict_reply.conflict], query, COLUMNS)
         comparisons[conflict_reply.conflict.name] = conflict_reply.comparison
     else:
-        state_filter = (
-            conflict_pb2.CONFLICT_STATE_RESOLVED if state else conflict_pb2.CONFLICT_STATE_OPEN
-        )
+        state_filter = conflict_pb2.CONFLICT_STATE_RESOLVED if state else conflict_pb2.CONFLICT_STATE_OPEN
         request = conflict_pb2.ListConflictsRequest(
             domain=domain, include_subtree=True, states=[state_filter], as_of_time=as_of_time
         )
@@ -115,10 +101,7 @@ async def list_conflicts(
             reply = await client.call(conflict_pb2.GetConflictRequest(name=conflict.name))
             comparisons[conflict.name] = reply.comparison
     denials = await get_denial_reasons(
-        client,
-        "ConflictService/RestoreConflictValue",
-        domain,
-        {conflict.domain for conflict in listing.rows},
+        client, "ConflictService/RestoreConflictValue", domain, {conflict.domain for conflict in listing.rows}
     )
     values = {
         "domain": domain,
@@ -155,8 +138,7 @@ async def _build_merge_notice(client: AsyncClient, outcome: FormOutcome) -> str:
 
 _RESTORE = FormAction(
     "Restore this value",
-    "Resolves the conflict by replacing all other values with this one. Nodes receive it like any "
-    "other change.",
+    "Resolves the conflict by replacing all other values with this one. Nodes receive it like any other change.",
     "set conflict {name}",
     (Field("winner", is_required=True), Field("sequence")),
     preview=Panel("conflict-preview", _load_preview),
@@ -174,7 +156,6 @@ ACTIONS = {
     ),
     "restore-value": _RESTORE,
     "keep-value": _RESTORE._replace(
-        title="Keep this value",
-        description="Resolves the conflict by discarding the other values.",
+        title="Keep this value", description="Resolves the conflict by discarding the other values."
     ),
 }

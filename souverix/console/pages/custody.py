@@ -179,9 +179,7 @@ def _build_sbom_link(node: node_pb2.Node) -> Link:
 def _build_attestation_link(node: node_pb2.Node) -> Link:
     attestation = node.trust.runtime_attestation
     boot_steps = [step for step in node.trust.steps if step.name == "boot"]
-    boot_mark, boot_message = _find_weakest(
-        ((_mark_step(step), step.message) for step in boot_steps), ""
-    )
+    boot_mark, boot_message = _find_weakest(((_mark_step(step), step.message) for step in boot_steps), "")
     result = _join(enum_label(attestation, "integrity_state"), humanize_name(attestation.reason))
     if boot_mark is Mark.FAILED:
         mark, summary = Mark.FAILED, boot_message

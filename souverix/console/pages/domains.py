@@ -21,10 +21,7 @@ from souverix.v1.connectivity_pb2 import ConnectivityMode
 #: The number of entries that fit beside the heat map on a 900-pixel-high screen. Each panel links to the full list.
 MAX_ROLLOUTS_SHOWN = 3
 
-_OFFLINE_MODES = (
-    ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS,
-    ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED,
-)
+_OFFLINE_MODES = (ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS, ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED)
 
 
 async def get_site(client: AsyncClient) -> controller_pb2.GetSiteResponse:
@@ -32,9 +29,7 @@ async def get_site(client: AsyncClient) -> controller_pb2.GetSiteResponse:
     return await client.call(controller_pb2.GetSiteRequest())
 
 
-async def show_domain(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows the overview of a domain's subtree. Defaults to the user's home domain."""
     site = await get_site(client)
     name, as_of_time = path.get("domain", site.home_domain), parse_time(query.get("at", ""))
@@ -47,9 +42,7 @@ async def show_domain(
         load_graph(client, name, query),
         heat_map.list_domains(client, name, query),
         summarize_open_items(client, name, as_of_time),
-        fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN)
-        if as_of_time is None
-        else asyncio.sleep(0),
+        fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN) if as_of_time is None else asyncio.sleep(0),
         get_denial_reason(client, "EnrollmentService/CreateJoinToken", name),
     )
     if graph is None:
@@ -96,10 +89,7 @@ def _health_counts(domain: domain_pb2.Domain) -> list[tuple[str, int, str]]:
     if domain.air_gap.HasField("healthy_node_count"):
         return known_states[1:]
     unknown_count = summary.subtree_node_count - sum(count for _, count, _ in known_states)
-    return [
-        *known_states,
-        ("unknown", unknown_count, " AND ".join(f"NOT ({text})" for _, _, text in known_states)),
-    ]
+    return [*known_states, ("unknown", unknown_count, " AND ".join(f"NOT ({text})" for _, _, text in known_states))]
 
 
 def describe_anomalies(domain: domain_pb2.Domain) -> list[str]:
@@ -107,9 +97,7 @@ def describe_anomalies(domain: domain_pb2.Domain) -> list[str]:
     if not domain.HasField("usual_node_counts"):
         return []
     baseline = domain.usual_node_counts
-    offline_count = sum(
-        entry.node_count for entry in domain.summary.modes if entry.mode in _OFFLINE_MODES
-    )
+    offline_count = sum(entry.node_count for entry in domain.summary.modes if entry.mode in _OFFLINE_MODES)
     drifting_count = domain.summary.drift.drifting_node_count
     return [
         f"{format_number(count)} nodes {description} (usually at most {format_number(usual_max)})"

@@ -6,15 +6,7 @@ from collections.abc import Mapping
 
 from souverix.client import AsyncClient
 from souverix.console.display import enum_label
-from souverix.console.forms.action import (
-    Field,
-    Form,
-    FormAction,
-    FormOutcome,
-    Panel,
-    get_denial_reasons,
-    pin_etags,
-)
+from souverix.console.forms.action import Field, Form, FormAction, FormOutcome, Panel, get_denial_reasons, pin_etags
 from souverix.console.lists import Columns, fetch_page, paginate
 from souverix.console.view import PageView
 from souverix.formatting import format_count
@@ -33,9 +25,7 @@ COLUMNS: Columns = {
 }
 
 
-async def list_enrollments(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_enrollments(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the pending enrollments, oldest first, or all enrollments by name."""
     domain, shows_all = path["domain"], query.get("show") == "all"
     request = enrollment_pb2.ListEnrollmentsRequest(domain=domain, include_subtree=True)
@@ -45,14 +35,10 @@ async def list_enrollments(
         request.stages.append(enrollment_pb2.ENROLLMENT_STAGE_PENDING)
         pending_enrollments = (await client.fetch_all(request)).enrollments
         listing = paginate(
-            sorted(pending_enrollments, key=lambda enrollment: enrollment.request_time.seconds),
-            query,
-            COLUMNS,
+            sorted(pending_enrollments, key=lambda enrollment: enrollment.request_time.seconds), query, COLUMNS
         )
     domains = {domain, *(enrollment.domain for enrollment in listing.rows)}
-    denials = await get_denial_reasons(
-        client, "EnrollmentService/ApproveEnrollment", domain, domains
-    )
+    denials = await get_denial_reasons(client, "EnrollmentService/ApproveEnrollment", domain, domains)
     allowed_domains = domains - denials.keys()
     values = {
         "domain": domain,
@@ -60,9 +46,7 @@ async def list_enrollments(
         "shows_all": shows_all,
         "may_add": domain in allowed_domains,
         "decidable": [
-            enrollment.name
-            for enrollment in listing.rows
-            if enrollment.domain in allowed_domains and not shows_all
+            enrollment.name for enrollment in listing.rows if enrollment.domain in allowed_domains and not shows_all
         ],
     }
     return PageView("enrollments", "Enrollments", values, domain)
@@ -98,12 +82,7 @@ ACTIONS = {
                 hint="To enroll more than one machine, leave the node name empty.",
                 is_advanced=True,
             ),
-            Field(
-                "valid-for",
-                "Valid for",
-                hint="For example, 2h. Defaults to one day.",
-                is_advanced=True,
-            ),
+            Field("valid-for", "Valid for", hint="For example, 2h. Defaults to one day.", is_advanced=True),
         ),
         result=Panel("join-token"),
     ),
@@ -119,8 +98,7 @@ ACTIONS = {
     ),
     "approve-enrollment": FormAction(
         "Approve",
-        "Issues a certificate to each machine. First verify that each key matches the one displayed "
-        "on the machine.",
+        "Issues a certificate to each machine. First verify that each key matches the one displayed on the machine.",
         "pki approve {name}",
         (Field("name", is_required=True),),
         prepare=pin_etags(enrollment_pb2.GetEnrollmentRequest),

@@ -32,18 +32,7 @@ WINDOWS = {
 }
 
 #: Candidate maximums for the y-axis. The smallest that fits is used; the lower limit keeps small values looking small.
-LAG_SCALES_S = (
-    60,
-    300,
-    900,
-    3600,
-    3 * 3600,
-    12 * 3600,
-    86_400,
-    3 * 86_400,
-    10 * 86_400,
-    30 * 86_400,
-)
+LAG_SCALES_S = (60, 300, 900, 3600, 3 * 3600, 12 * 3600, 86_400, 3 * 86_400, 10 * 86_400, 30 * 86_400)
 BACKLOG_SCALES = tuple(digit * 10**power for power in range(1, 9) for digit in (1, 2, 5))
 
 
@@ -70,13 +59,9 @@ class LagView(NamedTuple):
     def is_unusual(self, current_lag: domain_pb2.DomainLag) -> bool:
         """Returns whether the current lag or backlog exceeds the baseline."""
         baseline = self.usual
-        is_behind = (
-            baseline.HasField("behind") and current_lag.behind.seconds > baseline.behind.seconds
-        )
+        is_behind = baseline.HasField("behind") and current_lag.behind.seconds > baseline.behind.seconds
         has_backlog_baseline = baseline.HasField("waiting_events")
-        return is_behind or (
-            has_backlog_baseline and current_lag.waiting_events > baseline.waiting_events
-        )
+        return is_behind or (has_backlog_baseline and current_lag.waiting_events > baseline.waiting_events)
 
 
 async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
@@ -104,18 +89,12 @@ async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
     )
     backlog_chart = Markup()
     if any(period.waiting_events is not None for period in lag_periods):
-        backlog_points = [
-            (period.start, period.end, period.waiting_events) for period in lag_periods
-        ]
-        backlog_chart = draw_time_series(
-            backlog_points, BACKLOG_SCALES, format_number, baseline.waiting_events
-        )
+        backlog_points = [(period.start, period.end, period.waiting_events) for period in lag_periods]
+        backlog_chart = draw_time_series(backlog_points, BACKLOG_SCALES, format_number, baseline.waiting_events)
     return LagView(window, lag_periods, lag_chart, backlog_chart, baseline)
 
 
-def iter_periods(
-    reply: domain_pb2.GetDomainLagResponse, start_s: int, end_s: int
-) -> Iterator[LagPeriod]:
+def iter_periods(reply: domain_pb2.GetDomainLagResponse, start_s: int, end_s: int) -> Iterator[LagPeriod]:
     """Yields consecutive periods from `start_s` to `end_s`. Gaps in the data become periods without values."""
     bucket_s = reply.interval.seconds
     points = {point.start_time.seconds: point for point in reply.points}

@@ -136,9 +136,7 @@ class FollowedLog:
 _open_logs: dict[tuple[AsyncClient, str, str], FollowedLog] = {}
 
 
-async def show_log(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_log(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows a log's tail. If the `after` parameter is the ID of the current log stream, the stream is reopened."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
     name = query.get("log", "").strip()
@@ -148,9 +146,7 @@ async def show_log(
     return PageView("logs", f"Logs for {node.id}", values, node.domain)
 
 
-def _get_or_open_log(
-    client: AsyncClient, node: str, name: str, stale_stream_id: str
-) -> FollowedLog:
+def _get_or_open_log(client: AsyncClient, node: str, name: str, stale_stream_id: str) -> FollowedLog:
     """Returns the user's stream for a log, opening the stream if necessary.
 
     A stream whose ID is `stale_stream_id` is reopened. Raises `BadInput` if the user already has `MAX_LOGS` open
@@ -163,8 +159,7 @@ def _get_or_open_log(
         existing_log.task.cancel()
     elif sum(log_key[0] is client for log_key in _open_logs) >= MAX_LOGS:
         raise BadInput(
-            f"too many open logs (limit {MAX_LOGS})",
-            f"close one, wait {IDLE_S:g} seconds, and reload this page",
+            f"too many open logs (limit {MAX_LOGS})", f"close one, wait {IDLE_S:g} seconds, and reload this page"
         )
     log = _open_logs[key] = FollowedLog(client, node, name)
     log.task.add_done_callback(lambda _: _open_logs.get(key) is log and _open_logs.pop(key))

@@ -36,13 +36,7 @@ from souverix.console.pages.nodes import quote_filter_value
 from souverix.console.pages.rollouts import fetch_rollouts
 from souverix.console.pages.timelines import SPANS
 from souverix.console.view import PageView
-from souverix.v1 import (
-    domain_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    reconnect_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, reconnect_pb2, rollout_pb2
 
 #: Maximum number of rollouts to search. Active rollouts are listed first.
 MAX_ROLLOUTS = 1000
@@ -59,9 +53,7 @@ class LiveNodeDetails(NamedTuple):
     rollouts: dict[str, rollout_pb2.Rollout]
 
 
-async def show_node(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows a node's current state, or its state at the time given by `at`."""
     name, as_of_time = f"nodes/{path['node']}", parse_time(query.get("at", ""))
     now_s = as_of_time.seconds if as_of_time else time.time()
@@ -103,9 +95,7 @@ async def _load_node(
     return node, LiveNodeDetails(_action_buttons(reply, disabled_reason), replay, rollouts)
 
 
-async def _load_rollouts(
-    client: AsyncClient, node: node_pb2.Node
-) -> dict[str, rollout_pb2.Rollout]:
+async def _load_rollouts(client: AsyncClient, node: node_pb2.Node) -> dict[str, rollout_pb2.Rollout]:
     rollouts_reply, domain_reply = await asyncio.gather(
         fetch_rollouts(client, node.domain, MAX_ROLLOUTS),
         client.call(domain_pb2.ListDomainsRequest(domain=node.domain, page_size=1)),
@@ -120,28 +110,20 @@ async def _load_rollouts(
 
 def _action_buttons(reply: node_pb2.GetNodeResponse, disabled_reason: str) -> list[ActionButton]:
     """Returns a node's action buttons. A non-empty `disabled_reason` disables all of them."""
-    phase_reason = (
-        f"unavailable while the node is {enum_label(reply.node.lifecycle, 'phase') or 'new'}"
-    )
+    phase_reason = f"unavailable while the node is {enum_label(reply.node.lifecycle, 'phase') or 'new'}"
     buttons = [ActionButton(action, disabled_reason) for action in COMMANDS]
     for action in TRANSITIONS:
         enum_name = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
         transition = lifecycle_pb2.LifecycleTransition.Value(enum_name)
         is_allowed = transition in reply.allowed_transitions
-        buttons.append(
-            ActionButton(action, disabled_reason or ("" if is_allowed else phase_reason))
-        )
+        buttons.append(ActionButton(action, disabled_reason or ("" if is_allowed else phase_reason)))
     return buttons
 
 
-async def list_history(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_history(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists a node's full event history."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
-    request = node_pb2.ListEventsRequest(
-        node=node.id, kinds=HISTORY_KINDS, aspects=DECLARED_ASPECTS
-    )
+    request = node_pb2.ListEventsRequest(node=node.id, kinds=HISTORY_KINDS, aspects=DECLARED_ASPECTS)
     columns: Columns = {
         "Time": lambda event: event.event_time,
         "Event": lambda event: describe_event(event).summary,
@@ -151,9 +133,7 @@ async def list_history(
     return PageView("node-history", f"History of {node.id}", values, node.domain)
 
 
-async def explain_value(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def explain_value(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows the signed events that determine the value of a node field."""
     reply = await client.call(
         node_pb2.ExplainNodeRequest(name=f"nodes/{path['node']}", field=query.get("field", "mode"))
@@ -164,8 +144,7 @@ async def explain_value(
         "reply": reply,
         "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
         "chain": [
-            (enum_label(link, "role"), link.event, summarize_record(link.event), link.note)
-            for link in reply.chain
+            (enum_label(link, "role"), link.event, summarize_record(link.event), link.note) for link in reply.chain
         ],
     }
     return PageView("why", "Value origin", values, node.domain)

@@ -50,9 +50,7 @@ def list_versions(node: node_pb2.Node) -> list[ComponentVersion]:
     for name in sorted({*desired, *reported}):
         component = reported.get(name, node_pb2.ComponentState())
         active = (update for update in component.updates if update.state in _ACTIVE_STATES)
-        rows.append(
-            ComponentVersion(name, component.version, desired.get(name, ""), next(active, None))
-        )
+        rows.append(ComponentVersion(name, component.version, desired.get(name, ""), next(active, None)))
     return [row for row in rows if row.actual or row.desired or row.active_update]
 
 

@@ -72,10 +72,7 @@ HISTORY_KINDS = (
 )
 
 #: Display labels for aspects whose names are unclear to users.
-_ASPECT_LABELS = {
-    aspect_names.NODE_SPEC: "description",
-    aspect_names.RECONNECT_INCIDENT: "agent problem",
-}
+_ASPECT_LABELS = {aspect_names.NODE_SPEC: "description", aspect_names.RECONNECT_INCIDENT: "agent problem"}
 
 _AGENT_PROGRAM = "souverix-node"
 
@@ -135,11 +132,7 @@ class Timeline(NamedTuple):
 
 
 async def load_timeline(
-    client: AsyncClient,
-    node: node_pb2.Node,
-    query: Mapping[str, str],
-    as_of_time: Timestamp | None,
-    now_s: float,
+    client: AsyncClient, node: node_pb2.Node, query: Mapping[str, str], as_of_time: Timestamp | None, now_s: float
 ) -> Timeline:
     """Loads the timeline that the query parameters `kind` and `span` select, up to the Unix time `now_s`.
 
@@ -155,25 +148,17 @@ async def load_timeline(
         _fetch_events(client, node, as_of_time), _fetch_commands(client, node, as_of_time)
     )
     events = [event for reply in replies for event in reply.events]
-    entries = [
-        *_describe_events(events),
-        *map(_describe_step, node.steps),
-        *map(_describe_command, commands),
-    ]
+    entries = [*_describe_events(events), *map(_describe_step, node.steps), *map(_describe_command, commands)]
     entries = [entry for entry in entries if _matches(entry, kind)]
     entries.sort(key=lambda entry: -entry.time.ToMilliseconds())
     modes, phases = _list_modes_and_phases(node, events)
     axis = TimeAxis.for_span(query.get("span", ""), modes[-1][0] if modes else now_s, now_s)
-    authors = (
-        event.principal for event in events if event.record.aspect == aspect_names.DESIRED_STATE
-    )
+    authors = (event.principal for event in events if event.record.aspect == aspect_names.DESIRED_STATE)
     return Timeline(
         kind=kind,
         entries=entries[:MAX_ENTRIES],
         is_truncated=len(entries) > MAX_ENTRIES or any(reply.next_page_token for reply in replies),
-        incomplete_until_time=Timestamp(
-            seconds=max(reply.incomplete_until_time.seconds for reply in replies)
-        ),
+        incomplete_until_time=Timestamp(seconds=max(reply.incomplete_until_time.seconds for reply in replies)),
         axis=axis,
         bars={"Connectivity": axis.periods(modes), "Lifecycle": axis.periods(phases)},
         override_author=next(authors, ""),
@@ -187,9 +172,7 @@ async def _fetch_events(
 
     async def fetch(limit: int, **selection: Any) -> node_pb2.ListEventsResponse:
         return await client.call(
-            node_pb2.ListEventsRequest(
-                node=node.id, end_time=as_of_time, page_size=limit, **selection
-            )
+            node_pb2.ListEventsRequest(node=node.id, end_time=as_of_time, page_size=limit, **selection)
         )
 
     # Phases and updates share a request, because the controller derives both from the same reports.
@@ -207,9 +190,7 @@ async def _fetch_commands(
 ) -> Sequence[command_pb2.Command]:
     if as_of_time:
         return []
-    request = command_pb2.ListCommandsRequest(
-        domain=node.domain, node=node.id, page_size=MAX_ENTRIES + 1
-    )
+    request = command_pb2.ListCommandsRequest(domain=node.domain, node=node.id, page_size=MAX_ENTRIES + 1)
     return list((await client.call(request)).commands)
 
 
@@ -224,11 +205,7 @@ def _list_modes_and_phases(
     """Returns the changes for both state bars, which show "unknown" while the node's controller is unreachable."""
 
     def list_changes(kind: int) -> list[StateChange]:
-        return [
-            (event.event_time.seconds, humanize_name(event.state))
-            for event in events
-            if event.kind == kind
-        ]
+        return [(event.event_time.seconds, humanize_name(event.state)) for event in events if event.kind == kind]
 
     modes = list_changes(history_pb2.EVENT_KIND_CONNECTIVITY)
     phases = list_changes(history_pb2.EVENT_KIND_PHASE)
@@ -375,9 +352,7 @@ def summarize_record(record: history_pb2.NodeEvent) -> str:
             return " ".join(filter(None, parts))
         case _ if aspect in UNKNOWN_ASPECTS:
             return "unknown event type (written by a newer release)"
-    details = ", ".join(
-        _format_field(name, value) for name, value in sorted(content.items()) if "hash" not in name
-    )
+    details = ", ".join(_format_field(name, value) for name, value in sorted(content.items()) if "hash" not in name)
     return f"{_ASPECT_LABELS.get(aspect, aspect.replace('_', ' '))}: {details}"
 
 

@@ -24,13 +24,9 @@ COLUMNS: Columns = {
     "Connectivity": lambda node: enum_label(node.connectivity.link, "mode") or "unknown",
     "Phase": lambda node: enum_label(node.lifecycle, "phase"),
     "Version": lambda node: format_versions(reported_versions(node.actual_state)),
-    "Last reported health": lambda node: (
-        enum_label(node.actual_state.runtime, "health") or "unknown"
-    ),
+    "Last reported health": lambda node: enum_label(node.actual_state.runtime, "health") or "unknown",
     "Last reported drift": lambda node: enum_label(node.drift, "state") or "unknown",
-    "As of": lambda node: (
-        node.drift.gauge_time if node.drift.HasField("gauge_time") else node.drift.last_sync_time
-    ),
+    "As of": lambda node: node.drift.gauge_time if node.drift.HasField("gauge_time") else node.drift.last_sync_time,
     "Labels": lambda node: ", ".join(map("=".join, sorted(node.spec.labels.items()))),
     "Tags": lambda node: ", ".join(node.spec.tags),
 }
@@ -58,9 +54,7 @@ GROUP_COLUMNS: Columns = {
 }
 
 
-async def list_nodes(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_nodes(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the nodes in a domain's subtree that match the `filter` parameter."""
     name, as_of_time = path["domain"], parse_time(query.get("at", ""))
     node_filter, group_by = query.get("filter", ""), query.get("by", "")

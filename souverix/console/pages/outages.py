@@ -30,9 +30,7 @@ SITE_COLUMNS: Columns = {
 }
 
 
-async def show_outages(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_outages(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists a domain's outages and shows the details of one outage.
 
     The latest outage is shown by default. If the query contains a Unix time, the last outage that started at or before
@@ -90,9 +88,7 @@ async def _list_recent_outages(
     sites_by_gap: dict[str, list[str]] = {}
     for site in sites:
         reply = await client.call(
-            outage_pb2.ListOutagesRequest(
-                name=site.name, unplanned=True, page_size=OUTAGES_PER_SITE
-            )
+            outage_pb2.ListOutagesRequest(name=site.name, unplanned=True, page_size=OUTAGES_PER_SITE)
         )
         rows += [(site.id, outage) for outage in reply.outages]
         for gap in reply.gaps:

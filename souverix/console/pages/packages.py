@@ -37,21 +37,14 @@ class SbomPackage(NamedTuple):
 _cache: dict[str, list[SbomPackage]] = {}
 
 
-async def find_packages(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def find_packages(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists a node's packages whose names contain the `name` parameter."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
     digest = next((blob.digest for blob in node.inventory.blobs if blob.name == "sbom"), "")
     text = query.get("name", "").strip().lower()
     packages = await _load_packages(client, digest) if digest else []
     matches = [package for package in packages if text in package.name.lower()]
-    values = {
-        "node": node,
-        "text": text,
-        "listing": paginate(matches, query, COLUMNS),
-        "has_packages": bool(packages),
-    }
+    values = {"node": node, "text": text, "listing": paginate(matches, query, COLUMNS), "has_packages": bool(packages)}
     return PageView("packages", "Packages", values, node.domain, is_live=False)
 
 
@@ -73,9 +66,7 @@ async def _load_packages(client: AsyncClient, digest: str) -> list[SbomPackage]:
         async for chunk in client.stream(request):
             content += chunk.data
             if chunk.size_bytes > MAX_BYTES:
-                raise ValueError(
-                    "The SBOM is too large to display. Use the Software page to search its packages."
-                )
+                raise ValueError("The SBOM is too large to display. Use the Software page to search its packages.")
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
             raise ValueError("The SBOM is corrupt: its content does not match its digest.")
         _cache[digest] = _parse_sbom(bytes(content))
@@ -89,8 +80,7 @@ def _parse_sbom(content: bytes) -> list[SbomPackage]:
     try:
         components = json.loads(content).get("components", ())
         return sorted(
-            SbomPackage(*(str(component.get(name, "")) for name in SbomPackage._fields))
-            for component in components
+            SbomPackage(*(str(component.get(name, "")) for name in SbomPackage._fields)) for component in components
         )
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError("The SBOM is not a valid CycloneDX document.") from error

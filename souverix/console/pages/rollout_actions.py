@@ -11,11 +11,7 @@ from souverix.console.display import enum_label
 from souverix.console.forms.action import Field, FormAction, FormOutcome, Panel
 from souverix.console.forms.effects import poll_until
 from souverix.console.pages.policy_preview import PREVIEW
-from souverix.console.pages.rollouts import (
-    format_rollout_reason,
-    format_rollout_state,
-    no_effect_reason,
-)
+from souverix.console.pages.rollouts import format_rollout_reason, format_rollout_state, no_effect_reason
 from souverix.v1 import rollout_pb2
 
 _PROCEEDING_STATES = ("running", "tail", "completed")
@@ -67,11 +63,7 @@ ACTIONS = {
         "Restores an earlier revision of the policy, and rolls it out like any other edit.",
         "rollout undo {name}",
         (
-            Field(
-                "to-revision",
-                "Revision",
-                hint="Defaults to the previous revision that was not aborted.",
-            ),
+            Field("to-revision", "Revision", hint="Defaults to the previous revision that was not aborted."),
             Field("skip-waves", "Start all waves immediately"),
         ),
         preview=PREVIEW,
@@ -86,23 +78,13 @@ ACTIONS = {
         "Override freezes",
         "For emergencies: grants a temporary exception from freezes, maintenance windows and other constraints.",
         "rollout override {name}",
-        (
-            Field("job"),
-            Field("in"),
-            Field("ttl", "Duration", hint="Defaults to 24h. Use 0s to end the exception."),
-        ),
+        (Field("job"), Field("in"), Field("ttl", "Duration", hint="Defaults to 24h. Use 0s to end the exception.")),
         needs_reason=True,
         preview=Panel("rollout-control", partial(_load_preview, "override")),
     ),
-    **_define_control(
-        "approve", "Approves the content shown on the rollout page.", *_PROCEEDING_STATES
-    ),
-    **_define_control(
-        "pause", "Stops starting new node updates. Updates in progress continue.", "paused"
-    ),
-    **_define_control(
-        "resume", "Accepts the failures so far and continues the rollout.", *_PROCEEDING_STATES
-    ),
+    **_define_control("approve", "Approves the content shown on the rollout page.", *_PROCEEDING_STATES),
+    **_define_control("pause", "Stops starting new node updates. Updates in progress continue.", "paused"),
+    **_define_control("resume", "Accepts the failures so far and continues the rollout.", *_PROCEEDING_STATES),
     **_define_control(
         "retry",
         "Retries failed nodes. Unless limited to a subdomain, this restarts from the first wave.",

@@ -7,12 +7,7 @@ from typing import NamedTuple
 
 from souverix.client.rollouts import count_updated_nodes, count_wave_nodes, is_job
 from souverix.console.display import enum_label
-from souverix.v1.rollout_pb2 import (
-    ExplainRolloutResponse,
-    Rollout,
-    RolloutProgress,
-    RolloutWaveCounts,
-)
+from souverix.v1.rollout_pb2 import ExplainRolloutResponse, Rollout, RolloutProgress, RolloutWaveCounts
 
 _ADVICE = {
     "safe": ("Safe to advance", "good"),

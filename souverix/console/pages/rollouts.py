@@ -56,16 +56,12 @@ _NODE_COLUMNS: Columns = {
 }
 
 
-async def fetch_rollouts(
-    client: AsyncClient, domain: str, count: int
-) -> rollout_pb2.ListRolloutsResponse:
+async def fetch_rollouts(client: AsyncClient, domain: str, count: int) -> rollout_pb2.ListRolloutsResponse:
     """Fetches the first `count` rollouts that affect a domain."""
     return await client.call(rollouts_request(domain, count))
 
 
-async def list_rollouts(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_rollouts(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the rollouts in a domain's subtree and the inherited rollouts that affect its nodes, active ones first."""
     domain = path["domain"]
     rollouts, policy_denial, job_denial = await asyncio.gather(
@@ -91,9 +87,7 @@ def rollout_url(name: str) -> str:
     return f"/domains/{domain}/{'jobs' if collection == 'jobs' else 'rollouts'}/{resource_id}"
 
 
-async def show_rollout(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_rollout(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows the rollout of a policy or a job: its progress, its pending nodes, and the available actions."""
     subject = f"jobs/{path['job']}" if "job" in path else f"policies/{path['policy']}"
     name = f"domains/{path['domain']}/{subject}"
@@ -107,9 +101,7 @@ async def show_rollout(
             rows=lambda reply: reply.nodes,
             total=lambda reply: reply.node_count,
         ),
-        get_denial_reason(
-            client, "RolloutService/ControlRollout", rollout.share_domain or rollout.domain
-        ),
+        get_denial_reason(client, "RolloutService/ControlRollout", rollout.share_domain or rollout.domain),
         _get_policy_or_job(client, rollout),
         _list_revisions(client, rollout),
     )
@@ -120,8 +112,7 @@ async def show_rollout(
         "source": source,
         "revisions": revisions,
         "exceptions": [
-            (exception, describe_exception_scope(exception))
-            for exception in get_active_exceptions(rollout)
+            (exception, describe_exception_scope(exception)) for exception in get_active_exceptions(rollout)
         ],
         "other_stops": list_other_stops(rollout),
         "can_view_whole": bool(rollout.share_domain)
@@ -137,9 +128,7 @@ async def show_rollout(
         "denial": denial,
         "controls": [control for control in CONTROLS if not no_effect_reason(control, rollout)],
     }
-    return PageView(
-        "rollout", f"Rollout {rollout.id}", values, rollout.share_domain or rollout.domain
-    )
+    return PageView("rollout", f"Rollout {rollout.id}", values, rollout.share_domain or rollout.domain)
 
 
 def _rank_site(site: rollout_pb2.RolloutSite) -> int:
@@ -161,9 +150,7 @@ async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) 
         return None
 
 
-async def _list_revisions(
-    client: AsyncClient, rollout: rollout_pb2.Rollout
-) -> list[policy_pb2.PolicyRevision]:
+async def _list_revisions(client: AsyncClient, rollout: rollout_pb2.Rollout) -> list[policy_pb2.PolicyRevision]:
     if rollout.share_domain or is_job(rollout):
         return []
     request = policy_pb2.ListPolicyRevisionsRequest(name=rollout.name, page_size=MAX_REVISIONS)
@@ -194,8 +181,7 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
         "override": not has_job_ended and (state != "completed" or has_failures),
         "resume": state == "paused",
         "retry": (has_failures or state in ("paused", "aborted")) and not has_job_ended,
-        "abort": state in ("", "running", "paused")
-        or (is_job(rollout) and state in ("waiting", "tail")),
+        "abort": state in ("", "running", "paused") or (is_job(rollout) and state in ("waiting", "tail")),
     }[action]
     return "" if is_effective else f"it is {format_rollout_state(rollout)}"
 

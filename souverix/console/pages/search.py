@@ -41,9 +41,7 @@ COLUMNS: Columns = {
 }
 
 
-async def show_results(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_results(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows the search results for the `q` parameter. A point-in-time search covers only nodes and domains.
 
     Raises:
@@ -51,10 +49,7 @@ async def show_results(
     """
     text, as_of_time = " ".join(query.get("q", "").split()), parse_time(query.get("at", ""))
     if len(text) > MAX_CHARACTERS:
-        raise BadInput(
-            f"the search text is too long (limit {MAX_CHARACTERS} characters)",
-            "use a shorter search term",
-        )
+        raise BadInput(f"the search text is too long (limit {MAX_CHARACTERS} characters)", "use a shorter search term")
     resources: dict[str, Any] = {}
     packages, nodes = {}, {}
     exact_node_id = ""
@@ -64,8 +59,7 @@ async def show_results(
         if nodes[root][0].next_page and await _has_node(client, root, text.lower(), as_of_time):
             exact_node_id = text.lower()
         resources |= {
-            resource.name: resource
-            for resource in await _list_searchable_resources(client, root, bool(as_of_time))
+            resource.name: resource for resource in await _list_searchable_resources(client, root, bool(as_of_time))
         }
         if not as_of_time and (count := await _count_nodes_with_package(client, root, text)):
             packages[root] = count
@@ -101,46 +95,33 @@ def search_filter(text: str) -> str:
     return " OR ".join([f"search:{quote_filter_value(text)}", *by_serial])
 
 
-async def _search_nodes(
-    client: AsyncClient, root: str, text: str, query: Mapping[str, str]
-) -> tuple[Listing, str]:
+async def _search_nodes(client: AsyncClient, root: str, text: str, query: Mapping[str, str]) -> tuple[Listing, str]:
     """Returns a page of matching nodes and the filter that was used."""
     node_filter = search_filter(text)
     return await fetch_node_page(client, root, node_filter, query, f"page-{root}"), node_filter
 
 
-async def _has_node(
-    client: AsyncClient, root: str, node: str, as_of_time: Timestamp | None
-) -> bool:
+async def _has_node(client: AsyncClient, root: str, node: str, as_of_time: Timestamp | None) -> bool:
     """Returns whether a node with exactly this ID exists. It might not be on the first page of results."""
     request = node_pb2.ListNodesRequest(
-        domain=root,
-        include_subtree=True,
-        filter=f"id = {quote_filter_value(node)}",
-        page_size=1,
-        as_of_time=as_of_time,
+        domain=root, include_subtree=True, filter=f"id = {quote_filter_value(node)}", page_size=1, as_of_time=as_of_time
     )
     return any(match.id == node for match in (await client.call(request)).nodes)
 
 
-async def _list_searchable_resources(
-    client: AsyncClient, root: str, is_historical: bool
-) -> list[Any]:
+async def _list_searchable_resources(client: AsyncClient, root: str, is_historical: bool) -> list[Any]:
     scope: dict[str, Any] = {"domain": root, "include_subtree": True}
     domains = (await client.fetch_all(domain_pb2.ListDomainsRequest(**scope))).domains
     if is_historical:
         return list(domains)
     rollouts, policies = await asyncio.gather(
-        client.fetch_all(rollouts_request(root)),
-        client.fetch_all(policy_pb2.ListPoliciesRequest(**scope)),
+        client.fetch_all(rollouts_request(root)), client.fetch_all(policy_pb2.ListPoliciesRequest(**scope))
     )
     return [*domains, *rollouts.rollouts, *policies.policies]
 
 
 async def _count_nodes_with_package(client: AsyncClient, root: str, name: str) -> int:
-    request = artifact_pb2.FindAffectedNodesRequest(
-        purl=name, domain=root, include_subtree=True, page_size=1
-    )
+    request = artifact_pb2.FindAffectedNodesRequest(purl=name, domain=root, include_subtree=True, page_size=1)
     reply = await ignore_invalid_argument(client.call(request))
     return reply.counts.affected if reply else 0
 
@@ -149,9 +130,7 @@ def _searchable_text(resource: Any) -> str:
     if not hasattr(resource, "spec"):
         return str(resource.id)
     labels = map("=".join, getattr(resource.spec, "labels", {}).items())
-    return "\n".join(
-        [resource.id, _display_name(resource), *getattr(resource.spec, "tags", ()), *labels]
-    )
+    return "\n".join([resource.id, _display_name(resource), *getattr(resource.spec, "tags", ()), *labels])
 
 
 def _display_name(resource: Any) -> str:
@@ -162,8 +141,6 @@ def _to_match(resource: Any) -> SearchMatch:
     kind = resource.DESCRIPTOR.name
     if kind == "Rollout":
         url = rollout_url(resource.name)
-        return SearchMatch(
-            kind, resource.id, "", resource.domain, format_rollout_state(resource), url
-        )
+        return SearchMatch(kind, resource.id, "", resource.domain, format_rollout_state(resource), url)
     domain = "".join(resource.path[-2:-1]) if kind == "Domain" else resource.domain
     return SearchMatch(kind, resource.id, _display_name(resource), domain, "", f"/{resource.name}")

@@ -42,9 +42,7 @@ COLUMNS: Columns = {
 }
 
 
-async def find_package(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def find_package(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the nodes in a domain's subtree that run a package, or the nodes whose status is unknown."""
     shows_unknown = query.get("show") == "unknown"
     request = artifact_pb2.FindAffectedNodesRequest(
@@ -57,12 +55,7 @@ async def find_package(
     )
     if is_vulnerability_id(request.purl):
         return await show_vulnerability(client, {**path, "id": request.purl}, query)
-    values: dict[str, Any] = {
-        "request": request,
-        "nodes": None,
-        "error": "",
-        "package": format_purl,
-    }
+    values: dict[str, Any] = {"request": request, "nodes": None, "error": "", "package": format_purl}
     try:
         if request.purl:
             values["nodes"] = await _fetch_node_page(client, request, query)
@@ -73,9 +66,7 @@ async def find_package(
     return PageView("software", "Software", values, request.domain)
 
 
-async def show_vulnerability(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_vulnerability(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows a vulnerability and the affected nodes in a domain's subtree, or the nodes whose status is unknown."""
     shows_unknown = query.get("show") == "unknown"
     request = vulnerability_pb2.FindVulnerableNodesRequest(
@@ -101,8 +92,6 @@ async def show_vulnerability(
 
 async def _fetch_node_page(client: AsyncClient, request: Any, query: Mapping[str, str]) -> Listing:
     def total(reply: artifact_pb2.FindAffectedNodesResponse) -> int:
-        return (
-            count_unknown_nodes(reply.counts) if request.include_unknown else reply.counts.affected
-        )
+        return count_unknown_nodes(reply.counts) if request.include_unknown else reply.counts.affected
 
     return await fetch_page(client, request, query, COLUMNS, total=total)

@@ -49,13 +49,9 @@ class TimeAxis(NamedTuple):
 
         If `span` is unknown, uses the shortest span that includes the Unix time `first_s`.
         """
-        candidate_spans = (
-            name for name, (length_s, *_) in SPANS.items() if now_s - first_s <= length_s
-        )
+        candidate_spans = (name for name, (length_s, *_) in SPANS.items() if now_s - first_s <= length_s)
         # Round the end up to a full minute, so that live pages change less often.
-        return cls(
-            span if span in SPANS else next(candidate_spans, "month"), math.ceil(now_s / 60) * 60
-        )
+        return cls(span if span in SPANS else next(candidate_spans, "month"), math.ceil(now_s / 60) * 60)
 
     def ticks(self) -> Iterator[tuple[float, str]]:
         """Yields the position and UTC label of each tick."""
@@ -74,9 +70,7 @@ class TimeAxis(NamedTuple):
             if right_pct := self._position(end_s):
                 left_pct = min(self._position(start_s), right_pct - MIN_WIDTH_PCT)
                 start = datetime.fromtimestamp(start_s, UTC)
-                result.append(
-                    StatePeriod(state, start, round(left_pct, 2), round(right_pct - left_pct, 2))
-                )
+                result.append(StatePeriod(state, start, round(left_pct, 2), round(right_pct - left_pct, 2)))
             end_s = start_s
         return sorted(result, key=lambda period: (-period.width_pct, period.start))
 

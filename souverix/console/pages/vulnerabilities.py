@@ -17,15 +17,10 @@ from souverix.console.lists import Columns, fetch_page
 from souverix.console.view import PageView
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
-STATES = {
-    artifact_pb2.EXPOSURE_AFFECTED: "affected",
-    artifact_pb2.EXPOSURE_SUPPRESSED: "suppressed",
-}
+STATES = {artifact_pb2.EXPOSURE_AFFECTED: "affected", artifact_pb2.EXPOSURE_SUPPRESSED: "suppressed"}
 
 
-def exposure_label(
-    finding: vulnerability_pb2.Vulnerability | vulnerability_pb2.VulnerabilityFinding,
-) -> str:
+def exposure_label(finding: vulnerability_pb2.Vulnerability | vulnerability_pb2.VulnerabilityFinding) -> str:
     """Returns the exposure label: "affected", "suppressed" or "undecided"."""
     return STATES.get(finding.exposure, "undecided")
 
@@ -45,9 +40,7 @@ COLUMNS: Columns = {
 }
 
 
-async def list_vulnerabilities(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def list_vulnerabilities(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Lists the vulnerabilities in a domain's subtree, or on the node given by `node`, most severe first."""
     domain, node = path["domain"], query.get("node", "")
     request: Any = vulnerability_pb2.ListVulnerabilitiesRequest(domain=domain, include_subtree=True)

@@ -19,10 +19,7 @@ from souverix.console.resources.fields import adapt_help_text, build_fields
 from souverix.v1 import access_pb2
 
 _NAME = Field(
-    "id",
-    "Name",
-    hint="Lowercase letters, digits and dashes. The name cannot be changed later.",
-    is_required=True,
+    "id", "Name", hint="Lowercase letters, digits and dashes. The name cannot be changed later.", is_required=True
 )
 _DOMAIN = Field("domain", is_required=True)
 _ENDPOINT_HINT = "A node name, or a domain name prefixed with “domains/”."
@@ -36,27 +33,17 @@ _ARGUMENTS: dict[str, tuple[str, list[Field]]] = {
     "node": ("{id} --domain {domain}", [_NAME]),
     "relationship": (
         "{from} {to} --domain {domain}",
-        [
-            Field(name, name.capitalize(), hint=_ENDPOINT_HINT, is_required=True)
-            for name in ("from", "to")
-        ],
+        [Field(name, name.capitalize(), hint=_ENDPOINT_HINT, is_required=True) for name in ("from", "to")],
     ),
     "role-binding": ("{domain}", []),
 }
 
 
 async def _load_access_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
-    reply, is_revocation = (
-        outcome.reply,
-        isinstance(outcome.request, access_pb2.DeleteRoleBindingRequest),
-    )
+    reply, is_revocation = (outcome.reply, isinstance(outcome.request, access_pb2.DeleteRoleBindingRequest))
     if is_revocation:
         reply = await client.call(access_pb2.GetRoleBindingRequest(name=outcome.request.name))
-    return {
-        "spec": reply.binding.spec,
-        "domain": reply.binding.domain,
-        "is_revocation": is_revocation,
-    }
+    return {"spec": reply.binding.spec, "domain": reply.binding.domain, "is_revocation": is_revocation}
 
 
 async def _load_job_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
@@ -90,39 +77,23 @@ def build_resource_action(name: str) -> FormAction | None:
         return None
     group, build_action, past_tense = _VERBS[verb]
     past_tense = "revoked" if verb == "delete" and kind.request_type("Revoke") else past_tense
-    action = (
-        build_action(kind, kind_name, group.commands[kind_name])
-        if kind_name in group.commands
-        else None
-    )
+    action = build_action(kind, kind_name, group.commands[kind_name]) if kind_name in group.commands else None
 
     async def build_notice(client: AsyncClient, outcome: FormOutcome) -> str:
         count = len(outcome.writes)
-        return (
-            f"The {kind.noun} was {past_tense}."
-            if count == 1
-            else f"{count:,} {kind.plural} were {past_tense}."
-        )
+        return f"The {kind.noun} was {past_tense}." if count == 1 else f"{count:,} {kind.plural} were {past_tense}."
 
     return action and action._replace(notice=build_notice, **_OVERRIDES.get(name, {}))
 
 
-def _build_create_action(
-    kind: Resource, kind_name: str, command: click.Command
-) -> FormAction | None:
+def _build_create_action(kind: Resource, kind_name: str, command: click.Command) -> FormAction | None:
     if kind_name not in _ARGUMENTS and "DOMAIN/ID" not in (command.params[0].metavar or ""):
         return None
-    if not all(
-        is_safe(parameter) for parameter in command.params if isinstance(parameter, click.Argument)
-    ):
+    if not all(is_safe(parameter) for parameter in command.params if isinstance(parameter, click.Argument)):
         # The command reads a file, and forms must not access files on the console's host.
         return None
     arguments, fields = _ARGUMENTS.get(kind_name, ("{domain}/{id}", [_NAME]))
-    options = {
-        name: option
-        for name, option in safe_options(command).items()
-        if f"--{name}" not in arguments.split()
-    }
+    options = {name: option for name, option in safe_options(command).items() if f"--{name}" not in arguments.split()}
     fields = [_DOMAIN, *fields, *build_fields(options)]
     return FormAction(f"Create {kind.noun}", "", f"create {kind_name} {arguments}", fields)
 

@@ -43,9 +43,7 @@ class ResourceEditor:
         self._options = options
         empty_spec = kind.message().spec
         editable_options = {
-            name: option
-            for name, option in options.items()
-            if self._field_lines(empty_spec, name) is not None
+            name: option for name, option in options.items() if self._field_lines(empty_spec, name) is not None
         }
         self.fields = build_fields(editable_options)
         self._labels = {field.name: field.label for field in self.fields}
@@ -60,25 +58,17 @@ class ResourceEditor:
         Raises:
             ClientError: If the resource cannot be read or `before` is invalid.
         """
-        resource = self._kind.extract_resource(
-            await client.call(self._kind.get_request(form["name"]))
-        )
-        current_fields = {
-            name: self._field_lines(resource.spec, name) or [] for name in self._labels
-        }
+        resource = self._kind.extract_resource(await client.call(self._kind.get_request(form["name"])))
+        current_fields = {name: self._field_lines(resource.spec, name) or [] for name in self._labels}
         original_fields, merged_fields = current_fields, current_fields
         if form.get("before"):
             original_fields = self._parse_original(form["before"])
             submitted_fields = {field: split_lines(form[field]) for field in current_fields}
             merged_fields = {
-                field: self._merge(
-                    field, original_fields[field], submitted_fields[field], current_fields[field]
-                )
+                field: self._merge(field, original_fields[field], submitted_fields[field], current_fields[field])
                 for field in current_fields
             }
-        changed_fields = [
-            name for name in current_fields if merged_fields[name] != current_fields[name]
-        ]
+        changed_fields = [name for name in current_fields if merged_fields[name] != current_fields[name]]
         values: dict[str, list[str]] = {}
         for name in changed_fields:
             for option, value in self._build_options(name, merged_fields[name]):
@@ -93,9 +83,7 @@ class ResourceEditor:
         if form.get("before") and form["etag"] != resource.etag:
             author = getattr(resource, "update_principal", "") or "Another user"
             their_changes = ", ".join(
-                self._labels[name]
-                for name in current_fields
-                if original_fields[name] != current_fields[name]
+                self._labels[name] for name in current_fields if original_fields[name] != current_fields[name]
             )
             alert = (
                 f"{author} changed this {self._kind.noun} while you were "
@@ -106,10 +94,7 @@ class ResourceEditor:
         return FormDraft(
             {**form, **texts, "etag": resource.etag, "before": json.dumps(current_fields)},
             values or None,
-            [
-                self._change_row(name, current_fields[name], merged_fields[name])
-                for name in changed_fields
-            ],
+            [self._change_row(name, current_fields[name], merged_fields[name]) for name in changed_fields],
             alert,
         )
 
@@ -118,16 +103,10 @@ class ResourceEditor:
             document = json.loads(text)
             return {name: list(map(str, document[name])) for name in self._labels}
         except (ValueError, LookupError, TypeError, RecursionError) as error:
-            raise BadInput(
-                "the form's original values are missing or invalid; reopen the form"
-            ) from error
+            raise BadInput("the form's original values are missing or invalid; reopen the form") from error
 
     def _merge(
-        self,
-        name: str,
-        original_lines: list[str],
-        submitted_lines: list[str],
-        current_lines: list[str],
+        self, name: str, original_lines: list[str], submitted_lines: list[str], current_lines: list[str]
     ) -> list[str]:
         """Returns a three-way merge of a field's lines, in which the user's edits take precedence."""
         option = self._options[name]
@@ -148,9 +127,7 @@ class ResourceEditor:
         else:
             yield (name, "no") if option.secondary_opts else ("unset", name)
 
-    def _change_row(
-        self, name: str, old_lines: list[str], new_lines: list[str]
-    ) -> tuple[str, str, str]:
+    def _change_row(self, name: str, old_lines: list[str], new_lines: list[str]) -> tuple[str, str, str]:
         return self._labels[name], "\n".join(old_lines), "\n".join(new_lines)
 
     def _field_lines(self, spec: Any, name: str) -> list[str] | None:
@@ -192,9 +169,7 @@ def _format_item(*parts: str) -> str:
     """
     line = "=".join(parts)
     is_exact = line.isprintable() and all(part == part.strip() for part in parts)
-    return (
-        line if is_exact and "=" not in "".join(parts[:-1]) else f"{json.dumps(line)} {UNEDITABLE}"
-    )
+    return line if is_exact and "=" not in "".join(parts[:-1]) else f"{json.dumps(line)} {UNEDITABLE}"
 
 
 def _format_value(value: Any) -> str:

@@ -13,24 +13,11 @@ from souverix.console.forms.action import Field
 #: A form with more fields than this collapses the uncommon ones.
 COLLAPSE_THRESHOLD = 5
 
-_COMMON_OPTIONS = {
-    "component-type",
-    "drift-correction",
-    "kind",
-    "label",
-    "tag",
-}
+_COMMON_OPTIONS = {"component-type", "drift-correction", "kind", "label", "tag"}
 _COMMON_OPTIONS |= {"digest", "filter", "wave", "action"}
 
 #: Options that get no visible field, because they only support or duplicate other options.
-_OMITTED_OPTIONS = {
-    "etag",
-    "key-holder",
-    "no-upload",
-    "reason",
-    "selector",
-    "unset",
-}
+_OMITTED_OPTIONS = {"etag", "key-holder", "no-upload", "reason", "selector", "unset"}
 
 #: Labels and hints for options whose name or help text is unsuitable for a form.
 _LABELS_AND_HINTS = {
@@ -55,9 +42,7 @@ _LABELS_AND_HINTS = {
 }  # fmt: skip
 
 #: Matches help sentences that describe command-line syntax.
-_CLI_SYNTAX = re.compile(
-    r"--|`|^Repeatable|^Replaces |^\w+ kind\.|exit code|^Exits with |\b(?!UTC)[A-Z]{3,}\b"
-)
+_CLI_SYNTAX = re.compile(r"--|`|^Repeatable|^Replaces |^\w+ kind\.|exit code|^Exits with |\b(?!UTC)[A-Z]{3,}\b")
 
 
 def build_fields(options: Mapping[str, click.Option]) -> list[Field]:
@@ -70,14 +55,8 @@ def build_fields(options: Mapping[str, click.Option]) -> list[Field]:
             hint = adapt_help_text(option.help or "")
             if option.multiple:
                 choices = ", ".join(getattr(option.type, "choices", ()))
-                hint += (
-                    f" One per line. Allowed values: {choices}." if choices else " One per line."
-                )
-        is_advanced = (
-            len(options) > COLLAPSE_THRESHOLD
-            and name not in _COMMON_OPTIONS
-            and not option.required
-        )
+                hint += f" One per line. Allowed values: {choices}." if choices else " One per line."
+        is_advanced = len(options) > COLLAPSE_THRESHOLD and name not in _COMMON_OPTIONS and not option.required
         fields.append(Field(name, label, hint=hint, is_advanced=is_advanced))
     return fields
 

@@ -61,9 +61,7 @@ class ResourceButton(NamedTuple):
     denials: Mapping[str, str]
 
 
-async def show_resources(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
+async def show_resources(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> PageView:
     """Shows the resource index, list or detail page for a URL. Raises `ClientError` if it cannot be loaded."""
     domain, collection = path["domain"], path["collection"]
     pattern = f"domains/*/{collection}{'/*' if 'id' in path else ''}"
@@ -84,10 +82,7 @@ def _path_segment(kind_name: str) -> str:
 
 
 def _kind_title(kind_name: str) -> str:
-    title = (
-        _MENU_TITLES.get(_path_segment(kind_name))
-        or _path_segment(kind_name).replace("-", " ").capitalize()
-    )
+    title = _MENU_TITLES.get(_path_segment(kind_name)) or _path_segment(kind_name).replace("-", " ").capitalize()
     return title.replace("Tpm", "TPM").replace("Vex", "VEX")
 
 
@@ -100,19 +95,12 @@ def _show_index(domain: str) -> PageView:
     return PageView("more", "More", {"domain": domain, "kinds": kinds}, domain, is_live=False)
 
 
-async def _show_list(
-    client: AsyncClient, kind_name: str, domain: str, query: Mapping[str, str]
-) -> PageView:
+async def _show_list(client: AsyncClient, kind_name: str, domain: str, query: Mapping[str, str]) -> PageView:
     kind = all_resources()[kind_name]
     # The node page links to these lists with a `node` parameter.
     node = query.get("node") if hasattr(kind.request("List"), "node") else ""
     filters = {"node": node} if node else {}
-    values: dict[str, Any] = {
-        "kind": kind,
-        "domain": domain,
-        "entry": _path_segment(kind_name),
-        "filters": filters,
-    }
+    values: dict[str, Any] = {"kind": kind, "domain": domain, "entry": _path_segment(kind_name), "filters": filters}
     values["denial"] = await get_denial_reason(client, _find_method(kind, "List"), domain)
     if not values["denial"]:
         listing, reply = await _fetch_listing(client, kind, domain, filters, query)
@@ -129,9 +117,7 @@ async def _show_list(
                 if not isinstance(name, Wide) and name not in _HIDDEN_FIELDS
             },
             "create": await _load_buttons(client, kind_name, ["create"], domain, {domain}),
-            "buttons": await _load_buttons(
-                client, kind_name, ["edit", "delete"], domain, listed_domains
-            ),
+            "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, listed_domains),
             "resource_domain": _resource_domain,
             "site": await client.call(controller_pb2.GetSiteRequest()),
             "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=True),
@@ -140,20 +126,14 @@ async def _show_list(
                 resource
                 for ancestor, denial in ancestor_denials.items()
                 if not denial
-                for resource in kind.extract_resource(
-                    await client.fetch_all(kind.request("List", domain=ancestor))
-                )
+                for resource in kind.extract_resource(await client.fetch_all(kind.request("List", domain=ancestor)))
             ],
         }
     return PageView("resources", _kind_title(kind_name), values, domain)
 
 
 async def _fetch_listing(
-    client: AsyncClient,
-    kind: Resource,
-    domain: str,
-    filters: Mapping[str, str],
-    query: Mapping[str, str],
+    client: AsyncClient, kind: Resource, domain: str, filters: Mapping[str, str], query: Mapping[str, str]
 ) -> tuple[Listing, Any]:
     """Returns a page of resources and the API response.
 
@@ -161,9 +141,7 @@ async def _fetch_listing(
     """
     request = kind.request("List", domain=domain, include_subtree=True, **filters)
     apply_options(request, kind.reading)
-    columns = {
-        _format_heading(name): partial(_cell_value, source) for name, source in kind.columns.items()
-    }
+    columns = {_format_heading(name): partial(_cell_value, source) for name, source in kind.columns.items()}
     fields = kind.message.DESCRIPTOR.fields_by_name
     time_field = next((name for name in ("update_time", "create_time") if name in fields), "")
     if time_field and "domain" in fields:
@@ -171,11 +149,7 @@ async def _fetch_listing(
 
         def relevance(resource: Any) -> tuple[bool, bool, int]:
             has_conflict = bool(getattr(resource, "conflicted_aspects", ()))
-            return (
-                has_conflict,
-                resource.domain == domain,
-                getattr(resource, time_field).ToNanoseconds(),
-            )
+            return (has_conflict, resource.domain == domain, getattr(resource, time_field).ToNanoseconds())
 
         if not reply.next_page_token:
             rows = sorted(kind.extract_resource(reply), key=relevance, reverse=True)
@@ -199,13 +173,9 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=False),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
-    if (
-        kind_name == "role-binding"
-    ):  # Role binding IDs are usually generated, so they make poor titles.
+    if kind_name == "role-binding":  # Role binding IDs are usually generated, so they make poor titles.
         role = display.enum_label(resource.spec, "role").capitalize()
-        title = textwrap.shorten(
-            f"{role} role for {', '.join(resource.spec.members)}", 80, placeholder=" …"
-        )
+        title = textwrap.shorten(f"{role} role for {', '.join(resource.spec.members)}", 80, placeholder=" …")
     return PageView("resource", title, values, domain)
 
 
@@ -236,29 +206,19 @@ def _find_method(kind: Resource, *verbs: str) -> str:
     )
 
 
-async def _list_unreachable_domains(
-    client: AsyncClient, domain: str, *, subtree: bool
-) -> list[Any]:
+async def _list_unreachable_domains(client: AsyncClient, domain: str, *, subtree: bool) -> list[Any]:
     """Returns the unreachable domains, omitting any whose parent is also unreachable."""
     # A user can read an inherited policy without having access to its domain.
     if await get_denial_reason(client, "DomainService/GetDomain", domain):
         return []
     request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=subtree)
     candidates = (
-        candidate
-        for candidate in (await client.fetch_all(request)).domains
-        if subtree or candidate.id == domain
+        candidate for candidate in (await client.fetch_all(request)).domains if subtree or candidate.id == domain
     )
     unreachable_domains = {
-        candidate.id: candidate
-        for candidate in candidates
-        if candidate.HasField("unreachable_since_time")
+        candidate.id: candidate for candidate in candidates if candidate.HasField("unreachable_since_time")
     }
-    return [
-        candidate
-        for candidate in unreachable_domains.values()
-        if candidate.parent not in unreachable_domains
-    ]
+    return [candidate for candidate in unreachable_domains.values() if candidate.parent not in unreachable_domains]
 
 
 def _resource_domain(resource: Any) -> str:
@@ -295,14 +255,10 @@ def _get_field_rows(message: Any, *omitted_fields: str) -> list[tuple[str, Any]]
             entry = field.message_type.fields_by_name["value"]
             values = [[(key, _display_value(entry, value[key])) for key in sorted(value)]]
         else:
-            values = [
-                _display_value(field, item) for item in (value if field.is_repeated else [value])
-            ]
+            values = [_display_value(field, item) for item in (value if field.is_repeated else [value])]
         if field.name not in omitted_fields:
             label = _format_heading(field.name)
-            rows += [
-                ("" if index else label, item) for index, item in enumerate(filter(None, values))
-            ]
+            rows += [("" if index else label, item) for index, item in enumerate(filter(None, values))]
     return rows
 
 

@@ -27,13 +27,7 @@ from souverix.client.errors import ETAG_MISMATCH
 from souverix.console.catalog import EDITOR_TITLES
 from souverix.console.display import suggest_filter_field
 from souverix.console.forms import messages
-from souverix.console.forms.action import (
-    AcceptedWrite,
-    Form,
-    FormOutcome,
-    FormResponse,
-    split_lines,
-)
+from souverix.console.forms.action import AcceptedWrite, Form, FormOutcome, FormResponse, split_lines
 from souverix.console.forms.submission import compute_digest, get_created_resource_url
 from souverix.console.pages.policy_preview import load_preview
 from souverix.console.resources.policy_yaml import (
@@ -184,9 +178,7 @@ class PolicyEditor:
         except ApiError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
-        self._review.alerts.append(
-            "This policy was deleted while you were editing. Saving creates it again."
-        )
+        self._review.alerts.append("This policy was deleted while you were editing. Saving creates it again.")
         return None
 
     async def _merge(self, ours: PolicySource, current: policy_pb2.Policy) -> PolicySource:
@@ -221,16 +213,10 @@ class PolicyEditor:
         review.warnings += outcome.conflict_notices
         review.plan = await load_preview(self._client, outcome)
         review.previewed = compute_digest(
-            export_policy(policy),
-            self._form["etag"],
-            current is None,
-            outcome.node_count,
-            outcome.conflict_notices,
+            export_policy(policy), self._form["etag"], current is None, outcome.node_count, outcome.conflict_notices
         )
 
-    async def _save(
-        self, policy: policy_pb2.Policy, current: policy_pb2.Policy | None
-    ) -> FormResponse:
+    async def _save(self, policy: policy_pb2.Policy, current: policy_pb2.Policy | None) -> FormResponse:
         request_id = compute_digest(self._form["form_id"], self._review.previewed)[:32]
         outcome = await self._write(policy, current, request_id)
         notice = f"The policy was {'created' if current is None else 'saved'}."
@@ -283,9 +269,7 @@ class PolicyEditor:
             "policy_id": self._name.rpartition("/")[2],
             "versions": versions,
         }
-        return FormResponse(
-            PageView("policy-editor", self._title, values, self._domain, is_live=False)
-        )
+        return FormResponse(PageView("policy-editor", self._title, values, self._domain, is_live=False))
 
 
 def _apply_suggested_fix(spec: policy_pb2.PolicySpec, query: Form) -> None:

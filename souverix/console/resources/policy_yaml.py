@@ -16,11 +16,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from souverix.cli.commands.declarations import (
-    parse_declaration,
-    reject_plaintext_secret,
-    serialize_resource,
-)
+from souverix.cli.commands.declarations import parse_declaration, reject_plaintext_secret, serialize_resource
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.documents import encrypt_mapping
 from souverix.cli.field_errors import field_errors

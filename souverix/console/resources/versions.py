@@ -20,22 +20,14 @@ async def list_known_versions(client: AsyncClient) -> dict[str, list[str]]:
     # A list request without a domain is denied if the user has access to several separate subtrees.
     for root in site.visible_domains:
         artifacts, policies = await asyncio.gather(
-            client.fetch_all(
-                artifact_pb2.ListArtifactsRequest(domain=root, include_subtree=True), MAX_RESOURCES
-            ),
-            client.fetch_all(
-                policy_pb2.ListPoliciesRequest(domain=root, include_subtree=True), MAX_RESOURCES
-            ),
+            client.fetch_all(artifact_pb2.ListArtifactsRequest(domain=root, include_subtree=True), MAX_RESOURCES),
+            client.fetch_all(policy_pb2.ListPoliciesRequest(domain=root, include_subtree=True), MAX_RESOURCES),
         )
-        versions.update(
-            (artifact.spec.component, artifact.spec.version) for artifact in artifacts.artifacts
-        )
+        versions.update((artifact.spec.component, artifact.spec.version) for artifact in artifacts.artifacts)
         for policy in policies.policies:
             versions.update(declared_versions(policy.spec).items())
     by_component: dict[str, list[str]] = {}
-    for component, version in sorted(
-        versions, key=lambda pair: (pair[0], version_sort_key(pair[1]))
-    ):
+    for component, version in sorted(versions, key=lambda pair: (pair[0], version_sort_key(pair[1]))):
         if version:
             by_component.setdefault(component, []).append(version)
     return by_component

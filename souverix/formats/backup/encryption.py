@@ -111,8 +111,7 @@ def _decrypt_chunk(stream: AgeStream, chunk: bytes, key: EncryptionKey) -> bytes
     except pyrage.DecryptError as error:
         recipient = format_recipient(key.public_key().public_bytes_raw())
         raise InvalidBackup(
-            f"failed to decrypt the backup with the key for {recipient} (wrong key or corrupt "
-            f"header): {error}"
+            f"failed to decrypt the backup with the key for {recipient} (wrong key or corrupt header): {error}"
         ) from error
     except OSError as error:
         raise InvalidBackup(f"the backup is truncated or corrupt: {error}") from error

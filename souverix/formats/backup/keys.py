@@ -37,9 +37,7 @@ def read_key(data: bytes) -> EncryptionKey:
         [identity] = [line for line in lines if line and not line.startswith("#")]
         pyrage.x25519.Identity.from_str(identity)
     except (ValueError, pyrage.IdentityError) as error:
-        raise KeyUnreadable(
-            "the file must contain exactly one key that starts with AGE-SECRET-KEY-1"
-        ) from error
+        raise KeyUnreadable("the file must contain exactly one key that starts with AGE-SECRET-KEY-1") from error
     return EncryptionKey.from_private_bytes(_decode_bech32(identity))
 
 
@@ -55,9 +53,7 @@ def format_recipient(public_key: bytes) -> str:
 
 def parse_recipient(text: str) -> bytes:
     """Decodes an age recipient into a raw public key. Raises `KeyUnreadable` if the key is invalid."""
-    invalid_key_error = KeyUnreadable(
-        "invalid public key; use the key printed by `souverixctl backup new-key`"
-    )
+    invalid_key_error = KeyUnreadable("invalid public key; use the key printed by `souverixctl backup new-key`")
     try:
         pyrage.x25519.Recipient.from_str(text)
     except pyrage.RecipientError as error:
@@ -79,12 +75,7 @@ def is_valid_recipient(public_key: bytes) -> bool:
 
 def _encode_bech32(prefix: str, key: bytes) -> str:
     digits = _to_base32_digits(int.from_bytes(key) << 4, _KEY_DIGITS)
-    checksum_input = [
-        *(ord(char) >> 5 for char in prefix),
-        0,
-        *(ord(char) & 31 for char in prefix),
-        *digits,
-    ]
+    checksum_input = [*(ord(char) >> 5 for char in prefix), 0, *(ord(char) & 31 for char in prefix), *digits]
     checksum = 1
     for digit in (*checksum_input, *bytes(_CHECKSUM_DIGITS)):
         top_bits, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ digit

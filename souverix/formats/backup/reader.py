@@ -39,9 +39,7 @@ class BackupMember(NamedTuple):
     def content(self, max_bytes: int) -> bytes:
         """Returns the entire content. Raises `InvalidBackup` if it exceeds `max_bytes`."""
         if self.size > max_bytes:
-            raise InvalidBackup(
-                f"the backup is corrupt: {self.name} is too large ({self.size} bytes)"
-            )
+            raise InvalidBackup(f"the backup is corrupt: {self.name} is too large ({self.size} bytes)")
         return b"".join(self.chunks)
 
 
@@ -58,9 +56,7 @@ class BackupReader:
         file.seek(0)
         magic = file.read(len(MAGIC))
         if magic == MAGIC and key is None:
-            raise BackupEncrypted(
-                "the backup is encrypted; specify its private key with --key-file"
-            )
+            raise BackupEncrypted("the backup is encrypted; specify its private key with --key-file")
         self._key = key if magic == MAGIC else None
         #: The manifest bytes as stored in the file.
         self.raw_manifest = self._read_manifest()
@@ -68,9 +64,7 @@ class BackupReader:
             #: The parsed manifest. It is unverified until all members have been read.
             self.manifest: Backup = Parse(self.raw_manifest, Backup(), ignore_unknown_fields=True)
         except (ParseError, UnicodeDecodeError) as error:
-            raise InvalidBackup(
-                "the file is not a backup: its manifest cannot be parsed"
-            ) from error
+            raise InvalidBackup("the file is not a backup: its manifest cannot be parsed") from error
         if self.manifest.format_version != FORMAT_VERSION:
             raise InvalidBackup(
                 f"the backup has format {self.manifest.format_version}, but this build reads format {FORMAT_VERSION}; "
@@ -96,9 +90,7 @@ class BackupReader:
             for _ in archive:  # Read to EOF to authenticate the final encrypted chunk.
                 pass
 
-    def _verify_members(
-        self, members: Iterator[tuple[BackupMember, Any]]
-    ) -> Iterator[BackupMember]:
+    def _verify_members(self, members: Iterator[tuple[BackupMember, Any]]) -> Iterator[BackupMember]:
         digests: dict[str, str] = {}
         for member, hasher in members:
             if member.name == SUMS:
@@ -171,9 +163,7 @@ def _check_sums(checksum_file: bytes, computed_digests: Mapping[str, str]) -> No
     """Compares the recorded checksums with the computed ones. Raises `InvalidBackup` on a mismatch."""
     recorded_digests = {
         name: digest
-        for digest, _, name in (
-            line.partition("  ") for line in checksum_file.decode(errors="replace").splitlines()
-        )
+        for digest, _, name in (line.partition("  ") for line in checksum_file.decode(errors="replace").splitlines())
     }
     for name in (*computed_digests, *recorded_digests):
         if recorded_digests.get(name) != computed_digests.get(name):

@@ -42,9 +42,7 @@ class BackupWriter:
         """Encodes the next bytes of the current member. Raises `ValueError` if they exceed its declared size."""
         self._written_bytes += len(data)
         if self._written_bytes > self._member_size_bytes:
-            raise ValueError(
-                f"{self._name} exceeds its declared size of {self._member_size_bytes} bytes"
-            )
+            raise ValueError(f"{self._name} exceeds its declared size of {self._member_size_bytes} bytes")
         self._hasher.update(data)
         if self._written_bytes == self._member_size_bytes:
             data += bytes(-self._member_size_bytes % tarfile.BLOCKSIZE)

@@ -109,9 +109,7 @@ class _DeferredSignature:
     message: bytes = b""
     signature: bytes = b""
 
-    def verify_signature(
-        self, controller: str, key_id: str, message: bytes, signature: bytes
-    ) -> bool:
+    def verify_signature(self, controller: str, key_id: str, message: bytes, signature: bytes) -> bool:
         """Stores the signature and accepts it provisionally."""
         self.controller, self.key_id = controller, key_id
         self.message, self.signature = message, signature
@@ -127,13 +125,11 @@ class _DeferredSignature:
             )
         if domain not in state.keys.find_domains_of_key(self.controller, self.key_id):
             raise InvalidBundle(
-                BundleErrorReason.KEY_UNKNOWN,
-                f"{self.controller} does not serve domain {domain[:63]!r}",
+                BundleErrorReason.KEY_UNKNOWN, f"{self.controller} does not serve domain {domain[:63]!r}"
             )
         if not state.keys.verifier.verify(key, self.message, self.signature):
             raise InvalidBundle(
-                BundleErrorReason.SIGNATURE_INVALID,
-                f"the file does not have a valid signature from {self.controller}",
+                BundleErrorReason.SIGNATURE_INVALID, f"the file does not have a valid signature from {self.controller}"
             )
 
 
@@ -158,9 +154,7 @@ class _ChainChecker:
         location = f"events {run.first_sequence} to {run.seal.sequence}"
         if run.first_sequence != last_sequence + 1:
             report.record_problem(
-                ProofStatus.BROKEN,
-                "GAP",
-                f"events {last_sequence + 1} to {run.first_sequence - 1} are missing",
+                ProofStatus.BROKEN, "GAP", f"events {last_sequence + 1} to {run.first_sequence - 1} are missing"
             )
         elif extend_chain(chain_hash, run.events) != run.seal.chain_hash:
             report.record_problem(ProofStatus.BROKEN, "CHAIN_MISMATCH", location)
@@ -188,8 +182,7 @@ def verify_audit(
     if manifest.audience != AUDITORS or manifest.volumes != 1:
         raise InvalidBundle(
             BundleErrorReason.NOT_AN_AUDIT,
-            "the file is a sync bundle, not an audit log export; create an export with `souverixctl "
-            "audit export`",
+            "the file is a sync bundle, not an audit log export; create an export with `souverixctl audit export`",
         )
     if manifest.root_chain and root_key not in root_keys_in_chain(manifest.root_chain):
         raise InvalidBundle(
@@ -200,8 +193,7 @@ def verify_audit(
     if not state.authority.records:
         raise InvalidBundle(
             BundleErrorReason.ROOT_UNKNOWN,
-            "the file contains no genesis record signed by this root key; the key may belong to "
-            "another federation",
+            "the file contains no genesis record signed by this root key; the key may belong to another federation",
         )
     signature.check(state, manifest.exporter_domain)
     checker = _ChainChecker()
@@ -215,9 +207,7 @@ def verify_audit(
         if previous_hash is not None:
             _check_run(state, checker.reports[stream], run, previous_hash)
         on_progress(len(run.events))
-    uncovered_domains = sorted(
-        set(state.authority.records) - {stream.domain for stream in checker.reports}
-    )
+    uncovered_domains = sorted(set(state.authority.records) - {stream.domain for stream in checker.reports})
     gaps = gap_finder.gaps()
     for stream, gap in gaps.items():
         report = checker.reports.setdefault(stream, StreamReport(stream))
@@ -226,9 +216,7 @@ def verify_audit(
     return AuditReport(manifest, reports, uncovered_domains, list(gaps.values()))
 
 
-def _replay_control(
-    reader: BundleReader, root_key: bytes
-) -> tuple[FederationState, list[StreamReport]]:
+def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[FederationState, list[StreamReport]]:
     """Replays the control lane as a controller would.
 
     Returns the resulting state and a report for each stream. Raises `InvalidBundle`.
@@ -237,17 +225,12 @@ def _replay_control(
     create_ms = reader.manifest.create_time.ToMilliseconds()
     for _ in range(MAX_REPLAYS):
         chain = reader.manifest.root_chain
-        state = FederationState(
-            _NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain
-        )
+        state = FederationState(_NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain)
         checker = _ChainChecker()
         for stream, run in _read_runs(reader, Lane.CONTROL):
             if checker.check(stream, run) is not None:
                 commit = event_pb2.Commit(
-                    offset=state.next_offset,
-                    runs=[run],
-                    time_ms=create_ms,
-                    clock=ms_to_hlc(create_ms),
+                    offset=state.next_offset, runs=[run], time_ms=create_ms, clock=ms_to_hlc(create_ms)
                 )
                 state.apply(state.next_offset, commit)
         if state.validity.is_final:
@@ -278,28 +261,20 @@ def _report_control(state: FederationState, report: StreamReport) -> None:
         report.record_problem(ProofStatus.UNVERIFIED, stream_state.waiting_reason, location)
 
 
-def _check_run(
-    state: FederationState, report: StreamReport, run: event_pb2.Run, previous_hash: bytes
-) -> None:
+def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run, previous_hash: bytes) -> None:
     """Checks an intact event run against the signing keys and any upstream decisions about its stream."""
     stream, last_sequence = report.stream, run.seal.sequence
     location = f"events {run.first_sequence} to {last_sequence}"
     limit = state.limit(stream)
     if limit is not None and last_sequence >= limit.last:
         valid_events = run.events[: max(0, limit.last - run.first_sequence + 1)]
-        if (
-            limit.chain_hash
-            and valid_events
-            and extend_chain(previous_hash, valid_events) != limit.chain_hash
-        ):
+        if limit.chain_hash and valid_events and extend_chain(previous_hash, valid_events) != limit.chain_hash:
             report.record_problem(ProofStatus.BROKEN, CHAIN_CONFLICT, location)
             return
         if last_sequence > limit.last:
             # The controller that closed the stream endorses the events up to the limit.
             report.verified_events = max(report.verified_events, limit.last if valid_events else 0)
-            report.record_problem(
-                ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on"
-            )
+            report.record_problem(ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
             return
     reason = check_run(stream, run.seal, None, state.keys, state.authority, verified=False)
     if not reason:
@@ -316,11 +291,7 @@ def _check_run(
             else:
                 report.verified_events = last_sequence
             return
-    report.record_problem(
-        ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN,
-        reason,
-        location,
-    )
+    report.record_problem(ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, location)
 
 
 def _read_runs(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:

@@ -25,23 +25,17 @@ def recipient_key_id(public_key: bytes) -> str:
     return hashlib.sha256(public_key).hexdigest()[:16]
 
 
-def encrypt(
-    plaintext: bytes, recipient: X25519PublicKey, set_id: str, volume_number: int, index: int
-) -> bytes:
+def encrypt(plaintext: bytes, recipient: X25519PublicKey, set_id: str, volume_number: int, index: int) -> bytes:
     """Encrypts segment `index` of a volume. Raises `ValueError` if `recipient` is not a valid key."""
     return SUITE.encrypt(plaintext, recipient, _hpke_info(set_id, volume_number, index))
 
 
-def decrypt(
-    ciphertext: bytes, private: X25519PrivateKey, set_id: str, volume_number: int, index: int
-) -> bytes:
+def decrypt(ciphertext: bytes, private: X25519PrivateKey, set_id: str, volume_number: int, index: int) -> bytes:
     """Decrypts segment `index` of a volume. Raises `InvalidBundle`."""
     try:
         return SUITE.decrypt(ciphertext, private, _hpke_info(set_id, volume_number, index))
     except InvalidTag as error:
-        raise InvalidBundle(
-            BundleErrorReason.NOT_DECRYPTABLE, f"segment {index + 1} cannot be decrypted"
-        ) from error
+        raise InvalidBundle(BundleErrorReason.NOT_DECRYPTABLE, f"segment {index + 1} cannot be decrypted") from error
 
 
 def _hpke_info(set_id: str, volume_number: int, index: int) -> bytes:

@@ -47,9 +47,7 @@ HASH_BYTES = 32
 class ExporterKeys(Protocol):
     """The signing keys of known controllers."""
 
-    def verify_signature(
-        self, controller: str, key_id: str, message: bytes, signature: bytes
-    ) -> bool | None:
+    def verify_signature(self, controller: str, key_id: str, message: bytes, signature: bytes) -> bool | None:
         """Returns whether `signature` over `message` is valid, or None if `controller` has no known key `key_id`."""
 
 
@@ -87,9 +85,7 @@ class BundleReader:
             yield from self._read_segments(private)
             return
         progress = {
-            stream_from_message(stream_range.stream): _RangeProgress(
-                stream_range, stream_range.first_sequence
-            )
+            stream_from_message(stream_range.stream): _RangeProgress(stream_range, stream_range.first_sequence)
             for stream_range in self.manifest.ranges
         }
         # The lengths of the payload parts that have not been read yet.
@@ -99,14 +95,11 @@ class BundleReader:
             _check_runs(content, progress)
             yield content
         if lengths:
-            raise InvalidBundle(
-                BundleErrorReason.MANIFEST_MISMATCH, "a payload listed in the manifest is missing"
-            )
+            raise InvalidBundle(BundleErrorReason.MANIFEST_MISMATCH, "a payload listed in the manifest is missing")
         for stream, range_progress in progress.items():
             if range_progress.next_sequence != range_progress.declared.last_sequence + 1:
                 raise InvalidBundle(
-                    BundleErrorReason.MANIFEST_MISMATCH,
-                    f"stream {stream} has fewer events than the manifest lists",
+                    BundleErrorReason.MANIFEST_MISMATCH, f"stream {stream} has fewer events than the manifest lists"
                 )
         self._is_checked = True
 
@@ -134,9 +127,7 @@ class BundleReader:
                 data = decrypt(data, key, manifest.set_id, manifest.volume, segment_index)
             yield _decode_segment(decompressor, data, segment, segment_index)
         if self._file.read(1):
-            raise InvalidBundle(
-                BundleErrorReason.TRAILING_BYTES, "unexpected data after the last segment"
-            )
+            raise InvalidBundle(BundleErrorReason.TRAILING_BYTES, "unexpected data after the last segment")
 
 
 class UnverifiedBundle:
@@ -169,21 +160,16 @@ class UnverifiedBundle:
         key = proof.verify(Ed25519Verifier(), anchor_key)
         if key is None:
             raise InvalidBundle(
-                BundleErrorReason.SIGNATURE_INVALID,
-                "an endorsement of the signing key has an invalid signature",
+                BundleErrorReason.SIGNATURE_INVALID, "an endorsement of the signing key has an invalid signature"
             )
         self._file.seek(0)
-        return BundleReader(
-            self._file, _ProvenKey(key, encode_for_signing(self._signed_manifest.manifest))
-        )
+        return BundleReader(self._file, _ProvenKey(key, encode_for_signing(self._signed_manifest.manifest)))
 
 
 def open_with_key(file: BinaryIO, public_key: bytes) -> BundleReader:
     """Opens a bundle signed by `public_key` or by a key that chains to it. Raises `InvalidBundle` or `OSError`."""
     bundle = UnverifiedBundle(file)
-    return bundle.open(
-        bundle.get_key_proof(lambda key: key.key_id == compute_key_id(public_key)), public_key
-    )
+    return bundle.open(bundle.get_key_proof(lambda key: key.key_id == compute_key_id(public_key)), public_key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,12 +181,8 @@ class _ProvenKey:
     public_key: bytes
     message: bytes
 
-    def verify_signature(
-        self, controller: str, key_id: str, message: bytes, signature: bytes
-    ) -> bool:
-        return message == self.message and Ed25519Verifier().verify(
-            self.public_key, message, signature
-        )
+    def verify_signature(self, controller: str, key_id: str, message: bytes, signature: bytes) -> bool:
+        return message == self.message and Ed25519Verifier().verify(self.public_key, message, signature)
 
 
 def _read_signed_manifest(file: BinaryIO) -> bytes:
@@ -217,8 +199,7 @@ def _read_signed_manifest(file: BinaryIO) -> bytes:
     size = int.from_bytes(header[len(MAGIC) + 1 :], "big")
     if size > MAX_MANIFEST_BYTES:
         raise InvalidBundle(
-            BundleErrorReason.TOO_LARGE,
-            f"the manifest is too large ({size} bytes, limit {MAX_MANIFEST_BYTES})",
+            BundleErrorReason.TOO_LARGE, f"the manifest is too large ({size} bytes, limit {MAX_MANIFEST_BYTES})"
         )
     signed_manifest = file.read(size)
     if len(signed_manifest) != size:
@@ -231,9 +212,7 @@ def read_unverified_manifest(file: BinaryIO) -> bundle_pb2.Manifest:
     return _parse_manifest(_read_signed_manifest(file))[1]
 
 
-def read_unverified_grant(
-    file: BinaryIO, private_key: X25519PrivateKey | None
-) -> sync_pb2.SignedGrant:
+def read_unverified_grant(file: BinaryIO, private_key: X25519PrivateKey | None) -> sync_pb2.SignedGrant:
     """Returns the exporter's grant, or an empty message if there is none. Raises `InvalidBundle` or `OSError`.
 
     `private_key` is the recipient's decryption key, required for an encrypted bundle.
@@ -245,9 +224,7 @@ def read_unverified_grant(
     try:
         return sync_pb2.SignedGrant.FromString(data)
     except DecodeError as error:
-        raise InvalidBundle(
-            BundleErrorReason.MALFORMED, "the exporter's membership grant cannot be parsed"
-        ) from error
+        raise InvalidBundle(BundleErrorReason.MALFORMED, "the exporter's membership grant cannot be parsed") from error
 
 
 def _parse_manifest(manifest_bytes: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.Manifest]:
@@ -284,8 +261,7 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
     """Rejects an inconsistent manifest. A valid signature is not enough, because the signer may be buggy or hostile."""
     if not 1 <= manifest.volume <= manifest.volumes <= MAX_VOLUMES:
         raise InvalidBundle(
-            BundleErrorReason.MALFORMED,
-            f"invalid volume number {manifest.volume} of {manifest.volumes}",
+            BundleErrorReason.MALFORMED, f"invalid volume number {manifest.volume} of {manifest.volumes}"
         )
     if len(manifest.segments) > MAX_SEGMENTS:
         raise InvalidBundle(
@@ -293,9 +269,7 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
             f"the volume has too many segments ({len(manifest.segments)}, limit {MAX_SEGMENTS})",
         )
     if not manifest.HasField("expire_time") or not manifest.HasField("create_time"):
-        raise InvalidBundle(
-            BundleErrorReason.MALFORMED, "the manifest has no create_time or expire_time"
-        )
+        raise InvalidBundle(BundleErrorReason.MALFORMED, "the manifest has no create_time or expire_time")
     for segment in manifest.segments:
         if not 0 < segment.content_size <= MAX_CONTENT_BYTES or not (
             0 < segment.size <= _max_stored_bytes(segment.content_size)
@@ -303,9 +277,7 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
             raise InvalidBundle(BundleErrorReason.TOO_LARGE, "a segment exceeds the size limit")
     for part in manifest.payloads:
         if not 0 < part.length <= part.size_bytes - part.offset:
-            raise InvalidBundle(
-                BundleErrorReason.MALFORMED, f"invalid byte range for payload {part.digest[:71]!r}"
-            )
+            raise InvalidBundle(BundleErrorReason.MALFORMED, f"invalid byte range for payload {part.digest[:71]!r}")
     seen_streams: set[StreamId] = set()
     for stream_range in manifest.ranges:
         try:
@@ -317,9 +289,7 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
             or not 1 <= stream_range.first_sequence <= stream_range.last_sequence
             or len(stream_range.chain_hash) not in (HASH_BYTES, HASH_BYTES + EPOCH_BYTES)
         ):
-            raise InvalidBundle(
-                BundleErrorReason.MALFORMED, f"invalid event range for stream {stream}"
-            )
+            raise InvalidBundle(BundleErrorReason.MALFORMED, f"invalid event range for stream {stream}")
         seen_streams.add(stream)
     try:
         check_chain(Ed25519Verifier(), manifest.root_chain)
@@ -340,9 +310,7 @@ def _select_decryption_key(
     """Returns the segment decryption key, or None for a plaintext bundle. Raises `InvalidBundle` for a wrong key."""
     if not manifest.HasField("encryption"):
         return None
-    local_key_id = (
-        recipient_key_id(private_key.public_key().public_bytes_raw()) if private_key else "none"
-    )
+    local_key_id = recipient_key_id(private_key.public_key().public_bytes_raw()) if private_key else "none"
     if private_key is None or manifest.encryption.recipient_key_id != local_key_id:
         raise InvalidBundle(
             BundleErrorReason.NOT_DECRYPTABLE,
@@ -352,10 +320,7 @@ def _select_decryption_key(
 
 
 def _decode_segment(
-    decompressor: zstandard.ZstdDecompressor,
-    compressed_data: bytes,
-    segment: bundle_pb2.Segment,
-    segment_index: int,
+    decompressor: zstandard.ZstdDecompressor, compressed_data: bytes, segment: bundle_pb2.Segment, segment_index: int
 ) -> bundle_pb2.Content:
     """Decompresses and parses a segment. Its size is checked before decompression."""
     try:
@@ -364,9 +329,7 @@ def _decode_segment(
                 BundleErrorReason.MANIFEST_MISMATCH,
                 f"the size of segment {segment_index + 1} does not match the manifest",
             )
-        content_bytes = decompressor.decompress(
-            compressed_data, max_output_size=segment.content_size
-        )
+        content_bytes = decompressor.decompress(compressed_data, max_output_size=segment.content_size)
         return bundle_pb2.Content.FromString(content_bytes)
     except (zstandard.ZstdError, DecodeError) as error:
         raise InvalidBundle(
@@ -380,9 +343,7 @@ def _check_payloads(content: bundle_pb2.Content, lengths: deque[int]) -> None:
     if not lengths and not size:
         return
     if not lengths or not 0 < size <= lengths[0] or content.runs or content.values:
-        raise InvalidBundle(
-            BundleErrorReason.MANIFEST_MISMATCH, "the payloads do not match the manifest"
-        )
+        raise InvalidBundle(BundleErrorReason.MANIFEST_MISMATCH, "the payloads do not match the manifest")
     lengths[0] -= size
     if not lengths[0]:
         lengths.popleft()
@@ -404,12 +365,9 @@ def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _RangeProg
             or run.seal.sequence > range_progress.declared.last_sequence
         ):
             raise InvalidBundle(
-                BundleErrorReason.MANIFEST_MISMATCH,
-                f"the events of stream {stream} do not match the manifest",
+                BundleErrorReason.MANIFEST_MISMATCH, f"the events of stream {stream} do not match the manifest"
             )
-        if range_progress.chain_hash is not None and not matches_seal(
-            range_progress.chain_hash, run
-        ):
+        if range_progress.chain_hash is not None and not matches_seal(range_progress.chain_hash, run):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN,
                 f"the hash chain of stream {stream} is broken at event {run.first_sequence}",
@@ -421,6 +379,5 @@ def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _RangeProg
             and run.seal.chain_hash != range_progress.declared.chain_hash
         ):
             raise InvalidBundle(
-                BundleErrorReason.CHAIN_BROKEN,
-                f"the final chain hash of stream {stream} does not match the manifest",
+                BundleErrorReason.CHAIN_BROKEN, f"the final chain hash of stream {stream} does not match the manifest"
             )

@@ -102,9 +102,7 @@ def extend_chain(
                 "not sign it for this chain"
             )
         first_hash, *later_hashes = list_genesis_hashes(genesis)
-        succession = sign_succession(
-            successions, first_hash, old_root, _RootKeySigner(new_key), later_hashes
-        )
+        succession = sign_succession(successions, first_hash, old_root, _RootKeySigner(new_key), later_hashes)
         chain = signing_key_pb2.RootChain(successions=[*successions, succession])
         check_chain(Ed25519Verifier(), chain.successions)
     except InvalidRootChain as error:

@@ -101,9 +101,7 @@ class BundleWriter:
         """Adds the chunk at `offset` of a payload whose total size is `size_bytes`. `data` must fit in one segment."""
         volume = self._write_segment(bundle_pb2.Content(payload=data))
         if not volume.payloads or volume.payloads[-1].digest != digest:
-            volume.payloads.append(
-                bundle_pb2.PayloadPart(digest=digest, size_bytes=size_bytes, offset=offset)
-            )
+            volume.payloads.append(bundle_pb2.PayloadPart(digest=digest, size_bytes=size_bytes, offset=offset))
         volume.payloads[-1].length += len(data)
 
     def put_run(self, run: event_pb2.Run) -> None:
@@ -190,10 +188,7 @@ class BundleWriter:
         volume.size += len(data)
         volume.segments.append(
             bundle_pb2.Segment(
-                size=len(data),
-                sha256=hashlib.sha256(data).digest(),
-                content_size=len(content_bytes),
-                events=events,
+                size=len(data), sha256=hashlib.sha256(data).digest(), content_size=len(content_bytes), events=events
             )
         )
         return volume
@@ -207,10 +202,7 @@ class BundleWriter:
         if (
             max_bytes is not None
             and current_volume.segments
-            and current_volume.size
-            + size
-            + ENCRYPTION_BYTES
-            + _estimate_manifest_bytes(current_volume)
+            and current_volume.size + size + ENCRYPTION_BYTES + _estimate_manifest_bytes(current_volume)
             > max_bytes - self._base_manifest.ByteSize()
         ):
             return self._start_volume()
@@ -218,9 +210,7 @@ class BundleWriter:
 
     def _start_volume(self) -> _Volume:
         volume_number = len(self._volumes) + 1
-        segments_path = (
-            self._directory / f"{self._base_manifest.set_id}-{volume_number:05}.segments"
-        )
+        segments_path = self._directory / f"{self._base_manifest.set_id}-{volume_number:05}.segments"
         segments_path.touch(exist_ok=False)
         volume = _Volume(volume_number, segments_path)
         self._volumes.append(volume)
@@ -246,8 +236,7 @@ class BundleWriter:
         ).SerializeToString()
         if len(signed_manifest) > MAX_MANIFEST_BYTES:
             raise InvalidBundle(
-                BundleErrorReason.TOO_LARGE,
-                f"the manifest is too large ({len(volume.ranges)} streams)",
+                BundleErrorReason.TOO_LARGE, f"the manifest is too large ({len(volume.ranges)} streams)"
             )
         path = self._directory / f"{self._base_manifest.set_id}-{volume.number:05}.svxb"
         with path.open("xb") as file, volume.body.open("rb") as body:
@@ -270,13 +259,10 @@ def _extend_ranges(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb
     stream = stream_from_message(run.stream)
     stream_range = ranges.get(stream)
     if stream_range is None:
-        stream_range = ranges[stream] = bundle_pb2.StreamRange(
-            stream=run.stream, first_sequence=run.first_sequence
-        )
+        stream_range = ranges[stream] = bundle_pb2.StreamRange(stream=run.stream, first_sequence=run.first_sequence)
     elif run.first_sequence != stream_range.last_sequence + 1:
         raise ValueError(
-            f"stream {stream} is not contiguous: event {run.first_sequence} follows event "
-            f"{stream_range.last_sequence}"
+            f"stream {stream} is not contiguous: event {run.first_sequence} follows event {stream_range.last_sequence}"
         )
     stream_range.last_sequence = run.seal.sequence
     stream_range.chain_hash = run.seal.chain_hash

@@ -16,13 +16,7 @@ from souverix.diagnosis.service import Service, explain_unbindable, explain_unwr
 from souverix.node.errors import SettingsInvalid, StateDirUnusable
 from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.process import AGENT_KINDS, resolve_node_id
-from souverix.node.settings import (
-    AGENT_REQUIRES,
-    RELAY_REQUIRES,
-    Settings,
-    get_listen_addresses,
-    load_settings,
-)
+from souverix.node.settings import AGENT_REQUIRES, RELAY_REQUIRES, Settings, get_listen_addresses, load_settings
 from souverix.node.storage.statedir import check_owner, open_read_only
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.pin_files import find_unsafe_permissions, pins_file_path
@@ -103,10 +97,7 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
     """Yields warnings about problems that do not prevent startup but will cause failures later."""
     hooks = settings.decommissioning
     programs = {
-        **{
-            f"components.{name}.updater": component.program
-            for name, component in settings.components.items()
-        },
+        **{f"components.{name}.updater": component.program for name, component in settings.components.items()},
         **{
             f"components.{name}.before_change": component.before_change
             for name, component in settings.components.items()
@@ -120,24 +111,16 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
         if program and not os.access(program, os.X_OK, effective_ids=True):
             message = f"{setting}: {program} is missing or not executable"
             yield Finding(
-                CheckStep.SETTINGS,
-                CheckOutcome.WARNING,
-                message,
-                "install the executable or correct the path",
+                CheckStep.SETTINGS, CheckOutcome.WARNING, message, "install the executable or correct the path"
             )
     if settings.applications.updaters and (problem := _find_applications_problem(settings)):
         message = f"applications.directory: cannot install applications: {problem}"
         remedy = "use a directory that is writable only by the user that runs updates, or set use_updater_service"
         yield Finding(CheckStep.SETTINGS, CheckOutcome.WARNING, message, remedy)
-    if settings.tls is not None and (
-        problem := explain_unwritable(settings.tls.certificate.parent)
-    ):
+    if settings.tls is not None and (problem := explain_unwritable(settings.tls.certificate.parent)):
         message = f"tls: cannot renew the certificate: {problem}"
         yield Finding(
-            CheckStep.SETTINGS,
-            CheckOutcome.WARNING,
-            message,
-            "make the service user the owner of the directory",
+            CheckStep.SETTINGS, CheckOutcome.WARNING, message, "make the service user the owner of the directory"
         )
 
 
@@ -146,9 +129,7 @@ def _find_applications_problem(settings: Settings) -> str:
     nearest_existing_path = next(filter(os.path.exists, (directory, *directory.parents)))
     if settings.use_updater_service:
         return find_unsafe_permissions(nearest_existing_path)
-    return explain_unwritable(directory) or find_unsafe_permissions(
-        nearest_existing_path, os.geteuid()
-    )
+    return explain_unwritable(directory) or find_unsafe_permissions(nearest_existing_path, os.geteuid())
 
 
 def _read_agent_keys(state_dir: Path) -> dict[str, bytes]:
@@ -158,9 +139,7 @@ def _read_agent_keys(state_dir: Path) -> dict[str, bytes]:
     with contextlib.closing(open_read_only(state_dir)) as database:
         rows = database.rows("SELECT node, private_key FROM node ORDER BY node")
     return {
-        row["node"]: Ed25519PrivateKey.from_private_bytes(row["private_key"])
-        .public_key()
-        .public_bytes_raw()
+        row["node"]: Ed25519PrivateKey.from_private_bytes(row["private_key"]).public_key().public_bytes_raw()
         for row in rows
     }
 
@@ -185,9 +164,7 @@ def find_pin_warnings(settings_file: Path | None, settings: Settings) -> Iterato
             )
             yield _warning(message, "add the component to a signer's `components` list")
         elif problem := _read_reported_problem(Path(settings.state_dir), name):
-            yield _warning(
-                f"cannot install releases of {name}: {problem}", "see docs/security/supply-chain.md"
-            )
+            yield _warning(f"cannot install releases of {name}: {problem}", "see docs/security/supply-chain.md")
 
 
 def _read_reported_problem(state_dir: Path, component: str) -> str:

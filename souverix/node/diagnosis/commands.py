@@ -13,12 +13,7 @@ from souverix.diagnosis.options import bundle_options, doctor_options, show_and_
 from souverix.diagnosis.redaction import WITHHELD, Redaction
 from souverix.diagnosis.service import SETTINGS_DIRECTORY
 from souverix.diagnosis.support_bundle import read_redacted_settings, write_bundle
-from souverix.node.diagnosis.check import (
-    Installation,
-    find_config_warnings,
-    find_pin_warnings,
-    load_installation,
-)
+from souverix.node.diagnosis.check import Installation, find_config_warnings, find_pin_warnings, load_installation
 from souverix.node.diagnosis.doctor import diagnose
 from souverix.node.errors import AgentError, SettingsInvalid
 from souverix.node.settings import Settings, split_addresses
@@ -74,10 +69,7 @@ def check_command(config: Path | None, **options: Any) -> None:
     installation = _find_installation(config, options)
     with installation.service.as_user() as user:
         settings = load_installation(installation).settings
-        for warning in (
-            *find_config_warnings(settings),
-            *find_pin_warnings(installation.file, settings),
-        ):
+        for warning in (*find_config_warnings(settings), *find_pin_warnings(installation.file, settings)):
             click.echo(f"warning: {warning.message}; {warning.fix}", err=True)
     kind = "relay" if installation.is_relay else "node"
     click.echo(f"configuration of {kind} {settings.node} is valid (checked as user {user})")
@@ -102,9 +94,7 @@ def doctor_command(config: Path | None, timeout_s: float, as_json: bool, **optio
 @click.command("support-bundle", cls=StrictCommand)
 @_installation_options
 @bundle_options
-def bundle_command(
-    config: Path | None, out: Path | None, logs: list[str], timeout_s: float, **options: Any
-) -> None:
+def bundle_command(config: Path | None, out: Path | None, logs: list[str], timeout_s: float, **options: Any) -> None:
     """Collect the configuration, status, `doctor` results, logs and versions in an archive, with secrets redacted.
 
     \b
@@ -123,9 +113,7 @@ def bundle_command(
         bundle_path = write_bundle(
             out,
             redaction,
-            settings=read_redacted_settings(installation.file, Settings, redaction)
-            if installation.file
-            else {},
+            settings=read_redacted_settings(installation.file, Settings, redaction) if installation.file else {},
             status=_read_redacted_status(installation),
             findings=diagnose(installation, timeout_s),
             logs=[*units, *logs],

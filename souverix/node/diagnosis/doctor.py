@@ -24,9 +24,7 @@ from souverix.node.status import is_running, link_status
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import FilesUnusable
 
-_RENEWAL_ADVICE = (
-    "run `souverix-node recover`; if recovery is rejected, re-enroll this machine with a new token"
-)
+_RENEWAL_ADVICE = "run `souverix-node recover`; if recovery is rejected, re-enroll this machine with a new token"
 
 
 def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
@@ -37,9 +35,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
         except (OperatorActionRequired, StateUnavailable) as error:
             remedy = f"fix the configuration, or give user {user} access to the file"
             if isinstance(error.__cause__, FilesUnusable):
-                remedy += (
-                    "; on a new machine, run `souverix-node join` with a token to get a certificate"
-                )
+                remedy += "; on a new machine, run `souverix-node join` with a token to get a certificate"
             return [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), remedy)]
         settings = loaded_installation.settings
         findings = [
@@ -56,9 +52,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
             if findings[-1].outcome is CheckOutcome.FAILED:
                 # Every TLS handshake would fail.
                 return [*findings, _check_running_service(installation)]
-    probe = partial(
-        diagnose_destination, environment=installation.service.environment, timeout_s=timeout_s
-    )
+    probe = partial(diagnose_destination, environment=installation.service.environment, timeout_s=timeout_s)
     with ThreadPoolExecutor() as pool:
         controller_findings, *enrollment_findings = pool.map(
             probe, _list_destinations(installation, loaded_installation)
@@ -66,8 +60,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
     failure = first_failure(controller_findings)
     if settings.connect_interval_s and failure is not None and failure.is_network_check:
         remedy = (
-            "if the uplink is powered off between scheduled connections, turn it on and retry; otherwise "
-            f"{failure.fix}"
+            f"if the uplink is powered off between scheduled connections, turn it on and retry; otherwise {failure.fix}"
         )
         controller_findings[controller_findings.index(failure)] = replace(failure, fix=remedy)
     findings += controller_findings
@@ -75,9 +68,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
     return [*findings, _check_running_service(installation)]
 
 
-def _list_destinations(
-    installation: Installation, loaded: LoadedInstallation
-) -> Iterator[Destination]:
+def _list_destinations(installation: Installation, loaded: LoadedInstallation) -> Iterator[Destination]:
     """Yields the destinations to test: first the controller, then its enrollment listener."""
     address_book, certificate, tls = AddressBook(loaded.settings), loaded.certificate, None
     if certificate is not None:
@@ -96,11 +87,7 @@ def _list_destinations(
             name="enrollment listener",
             setting="enrollment",
             addresses=tuple(address_book.enrollment),
-            tls=ClientTls(
-                controller_tls.roots_pem,
-                controller_tls.server_name,
-                verifier=controller_tls.verifier,
-            ),
+            tls=ClientTls(controller_tls.roots_pem, controller_tls.server_name, verifier=controller_tls.verifier),
             renewal=_RENEWAL_ADVICE,
         )
 
@@ -111,8 +98,7 @@ def _check_role(installation: LoadedInstallation, response: Answer) -> Finding:
         return Finding(
             CheckStep.ROLE,
             CheckOutcome.FAILED,
-            "the agent key in the state directory does not match the key that the controller has "
-            f"pinned for {node}",
+            f"the agent key in the state directory does not match the key that the controller has pinned for {node}",
             f"if the state directory was lost, run `souverixctl delete agent-key {node} --reason "
             f"TEXT`; if another machine is using the ID {node}, give this machine a different ID",
         )
@@ -124,11 +110,7 @@ def _check_running_service(installation: Installation) -> Finding:
     subject = "relay" if installation.is_relay else "agent"
     unit, state_dir = installation.service.unit, installation.state_dir
     if not is_running(state_dir):
-        remedy = (
-            f"systemctl enable --now {unit}; journalctl --unit {unit}"
-            if unit
-            else f"start the {subject}"
-        )
+        remedy = f"systemctl enable --now {unit}; journalctl --unit {unit}" if unit else f"start the {subject}"
         message = f"no {subject} is running with state directory {state_dir}"
         return Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy, subject)
     is_healthy, message = link_status(state_dir)

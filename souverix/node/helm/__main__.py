@@ -60,11 +60,7 @@ class Updater:
         state = inspection.inspect(self._connect(), self._receipts.read())
         if state.problem:
             exit_code = 1 if state.problem.is_failure else os.EX_TEMPFAIL
-            _run_files(
-                "inspect",
-                CHECK=f'printf %s "$REASON"; exit {exit_code}',
-                REASON=state.problem.reason,
-            )
+            _run_files("inspect", CHECK=f'printf %s "$REASON"; exit {exit_code}', REASON=state.problem.reason)
         else:
             _run_files("inspect")
         warning = "; ".join(state.warnings) or "none"  # A missing value would violate any limit.

@@ -54,25 +54,18 @@ class Chart:
             self._strip_templates(copy)
             if not any(copy.rglob("crds")):
                 return []
-            return self._cluster.parse(
-                self._helm("template", copy, "--include-crds", self._read_version_option())
-            )
+            return self._cluster.parse(self._helm("template", copy, "--include-crds", self._read_version_option()))
 
     def render(self) -> Rendering:
         """Renders the next revision. Helm needs every kind to be served, but does not send the objects."""
-        revision = json.loads(
-            self._upgrade("--dry-run=server", "--disable-openapi-validation", "--output=json")
-        )
+        revision = json.loads(self._upgrade("--dry-run=server", "--disable-openapi-validation", "--output=json"))
         manifests = [part.get("manifest", "") for part in (revision, *revision.get("hooks", ()))]
         return self._split("\n---\n".join(manifests), is_exact=True)
 
     def render_offline(self, crds: Iterable[Object]) -> Rendering:
         """Approximates the next revision for a cluster that also has `crds`."""
         versions = self._cluster.run("kubectl", "api-versions").split()
-        versions += [
-            f"{version}/{kind.partition('.')[0]}"
-            for kind, version in self._cluster.discover().items()
-        ]
+        versions += [f"{version}/{kind.partition('.')[0]}" for kind, version in self._cluster.discover().items()]
         versions += [version for crd in crds for version in iter_api_versions(crd)]
         manifest = self._helm(
             "template",
@@ -85,19 +78,10 @@ class Chart:
 
     def install(self) -> None:
         """Creates the next revision. Helm waits only for hooks, and the updater service then waits for the pods."""
-        self._upgrade(
-            f"--description={self.describe()}",
-            f"--labels={COMPONENT_LABEL}={self._release.component}",
-        )
+        self._upgrade(f"--description={self.describe()}", f"--labels={COMPONENT_LABEL}={self._release.component}")
 
     def _upgrade(self, *options: str) -> str:
-        common = (
-            "--install",
-            "--skip-crds",
-            "--reset-values",
-            "--server-side=true",
-            "--force-conflicts",
-        )
+        common = ("--install", "--skip-crds", "--reset-values", "--server-side=true", "--force-conflicts")
         return self._helm("upgrade", self._directory, *common, *options)
 
     def _helm(self, verb: str, directory: Path, *options: str) -> str:

@@ -40,13 +40,9 @@ class Cluster:
             "HELM_DRIVER": "secret",
         }
         try:
-            contexts = json.loads(
-                self.run("kubectl", "config", "view", "--minify", "--output=json")
-            )["contexts"]
+            contexts = json.loads(self.run("kubectl", "config", "view", "--minify", "--output=json"))["contexts"]
         except CommandFailed as error:
-            raise Unavailable(
-                f"no cluster is configured in {kubeconfig}; set KUBECONFIG"
-            ) from error
+            raise Unavailable(f"no cluster is configured in {kubeconfig}; set KUBECONFIG") from error
         # A context sets the namespace, because `--namespace` would reject a chart's objects in other namespaces.
         contexts[0]["context"]["namespace"] = namespace
         overlay = work_dir / "context"
@@ -68,9 +64,7 @@ class Cluster:
             raise Unavailable(f"{program} is not installed on the node") from error
         if result.returncode == 0:
             return result.stdout
-        masked = re.sub(
-            r"(?m)^(Warning: |level=|[EWI]\d{4} ).*", "", self.masker.mask(result.stderr)
-        )
+        masked = re.sub(r"(?m)^(Warning: |level=|[EWI]\d{4} ).*", "", self.masker.mask(result.stderr))
         message = " ".join(masked.split()) or f"{program} exited with code {result.returncode}"
         if len(message) > MAX_ERROR_CHARS:  # The cause can follow a quotation of the whole object.
             message = f"{message[: MAX_ERROR_CHARS // 2]} ... {message[-MAX_ERROR_CHARS // 2 :]}"
@@ -83,11 +77,7 @@ class Cluster:
         if not re.search(r"(?m)^(?!---)[ \t]*[^#\s]", manifest):
             return []
         no_change = ("patch", "--local", "--type=merge", "--patch={}")
-        items = _decode(
-            self.run(
-                "kubectl", *no_change, "--filename=-", "--output=json", stdin=f"---\n{manifest}"
-            )
-        )
+        items = _decode(self.run("kubectl", *no_change, "--filename=-", "--output=json", stdin=f"---\n{manifest}"))
         for item in items:
             if kind_of(item) == "Secret":
                 self.masker.add_secret(item)
@@ -102,9 +92,7 @@ class Cluster:
         """Returns the live state of those objects that exist."""
         named = [item for item in items if name_of(item)]
         try:
-            output = self.send(
-                named, "get", "--ignore-not-found", "--show-managed-fields", "--output=json"
-            )
+            output = self.send(named, "get", "--ignore-not-found", "--show-managed-fields", "--output=json")
         except CommandFailed as error:
             if not error.is_unknown_kind or "Error from server" in error.stderr:
                 raise
@@ -124,23 +112,12 @@ class Cluster:
     def apply(self, items: Sequence[Object], manager: str, *, dry_run: bool) -> list[Object]:
         """Applies objects on the server, and returns the results."""
         options = (f"--field-manager={manager}", f"--dry-run={'server' if dry_run else 'none'}")
-        return _decode(
-            self.send(
-                items, "apply", "--server-side", "--force-conflicts", "--output=json", *options
-            )
-        )
+        return _decode(self.send(items, "apply", "--server-side", "--force-conflicts", "--output=json", *options))
 
     def patch(self, live: Object, patch: Object) -> None:
         """Applies a JSON merge patch."""
         target = (kind_of(live), name_of(live), f"--namespace={namespace_of(live)}")
-        self.run(
-            "kubectl",
-            "patch",
-            *target,
-            "--type=merge",
-            "--patch-file=/dev/stdin",
-            stdin=json.dumps(patch),
-        )
+        self.run("kubectl", "patch", *target, "--type=merge", "--patch-file=/dev/stdin", stdin=json.dumps(patch))
 
     def delete(self, items: Sequence[Object]) -> None:
         """Starts the graceful deletion of objects."""
@@ -148,11 +125,7 @@ class Cluster:
 
     def find_missing_namespace(self) -> Object | None:
         """Returns the Namespace to create, unless it exists or the user may not even read it."""
-        namespace: Object = {
-            "apiVersion": "v1",
-            "kind": "Namespace",
-            "metadata": {"name": self.namespace},
-        }
+        namespace: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace}}
         try:
             return None if self.read([namespace]).find(namespace) else namespace
         except CommandFailed as error:

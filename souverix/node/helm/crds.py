@@ -33,9 +33,7 @@ def plan_crds(crds: Iterable[Object], cluster: Snapshot, manager: str) -> CrdPla
     """Plans the installation of `crds` by the release whose field manager is `manager`."""
     plan = CrdPlan()
     # Subcharts can bring different copies of a CRD, of which the most complete one counts.
-    by_title = {
-        title_of(crd): crd for crd in sorted(crds, key=lambda crd: len(_list_features(crd)))
-    }
+    by_title = {title_of(crd): crd for crd in sorted(crds, key=lambda crd: len(_list_features(crd)))}
     for title, wanted in by_title.items():
         live = cluster.find(wanted)
         if live is None:
@@ -45,14 +43,10 @@ def plan_crds(crds: Iterable[Object], cluster: Snapshot, manager: str) -> CrdPla
             if not obstacle:
                 plan.changes.append(wanted)
             elif missing := find_missing_feature(wanted, live):
-                plan.conflicts.append(
-                    f"{title} lacks {missing}, and must be updated manually because {obstacle}"
-                )
+                plan.conflicts.append(f"{title} lacks {missing}, and must be updated manually because {obstacle}")
                 continue
             else:
-                plan.warnings.append(
-                    f"{title} differs from the chart, and was kept because {obstacle}"
-                )
+                plan.warnings.append(f"{title} differs from the chart, and was kept because {obstacle}")
         plan.satisfied.append(wanted)
     return plan
 

@@ -39,9 +39,7 @@ def has_drifted(applied: Object, live: Object, autoscalers: Iterable[Object] = (
             item.pop("rules", None)
         if kind_of(item) == "ServiceAccount":  # OpenShift appends its registry's credentials.
             declared = applied.get("imagePullSecrets", ())
-            item["imagePullSecrets"] = [
-                entry for entry in item.get("imagePullSecrets", ()) if entry in declared
-            ]
+            item["imagePullSecrets"] = [entry for entry in item.get("imagePullSecrets", ()) if entry in declared]
     _drop_injected_ca_bundles(expected, actual)
     return expected != actual
 

@@ -5,15 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from souverix.node.helm.objects import (
-    Object,
-    dig,
-    find_condition,
-    has_condition,
-    kind_of,
-    name_of,
-    title_of,
-)
+from souverix.node.helm.objects import Object, dig, find_condition, has_condition, kind_of, name_of, title_of
 from souverix.node.helm.workloads import WORKLOAD_KINDS, is_on_delete, partition_of
 
 

@@ -46,8 +46,7 @@ def inspect(release: Release, receipt: Receipt) -> Inspection:
     if release.last_revision != receipt.revision:
         last = release.history[-1]
         drift = (
-            f"revision {last['revision']} is {last['status']}, "
-            "and does not match the revision that Souverix installed"
+            f"revision {last['revision']} is {last['status']}, and does not match the revision that Souverix installed"
         )
     warnings = [
         *(receipt.missed_restarts.get(hash_template(item), "") for item in live),
@@ -84,9 +83,7 @@ def _find_change(release: Release, wanted: list[Object], snapshot: Snapshot) -> 
     for item in wanted:
         if (live := snapshot.find(item)) and is_edited(live):
             return f"{title_of(item)} was changed"
-    existing = [
-        with_owner(item, cluster.namespace, release.name) for item in wanted if snapshot.find(item)
-    ]
+    existing = [with_owner(item, cluster.namespace, release.name) for item in wanted if snapshot.find(item)]
     try:
         results = cluster.apply(existing, "souverix", dry_run=True)
     except CommandFailed as error:
@@ -96,9 +93,7 @@ def _find_change(release: Release, wanted: list[Object], snapshot: Snapshot) -> 
     for applied in results:
         if (live := snapshot.find(applied)) and has_drifted(applied, live):
             namespace = f"--namespace={namespace_of(live)}"
-            autoscalers = (
-                cluster.query("horizontalpodautoscalers", namespace) if was_scaled(live) else []
-            )
+            autoscalers = cluster.query("horizontalpodautoscalers", namespace) if was_scaled(live) else []
             if has_drifted(applied, live, autoscalers):
                 return f"{title_of(live)} was changed"
     return ""

@@ -11,22 +11,8 @@ from souverix.node.helm.chart import Chart, Rendering
 from souverix.node.helm.cluster import Cluster
 from souverix.node.helm.crds import CRD_KIND, CrdPlan
 from souverix.node.helm.errors import CommandFailed, Rejected, Unavailable
-from souverix.node.helm.objects import (
-    Object,
-    Snapshot,
-    annotation_of,
-    dig,
-    has_condition,
-    kind_of,
-    title_of,
-)
-from souverix.node.helm.ownership import (
-    RELEASE_NAME,
-    RESOURCE_POLICY,
-    hand_over_fields,
-    is_kept,
-    with_owner,
-)
+from souverix.node.helm.objects import Object, Snapshot, annotation_of, dig, has_condition, kind_of, title_of
+from souverix.node.helm.ownership import RELEASE_NAME, RESOURCE_POLICY, hand_over_fields, is_kept, with_owner
 from souverix.node.helm.release import Receipt, ReceiptStore, Release
 from souverix.node.helm.staging import read_crd_plan, read_owned_objects, validate
 from souverix.node.helm.workloads import (
@@ -55,9 +41,7 @@ def install(release: Release, chart: Chart, receipts: ReceiptStore, *, is_rollba
     receipts.write(replace(previous, revision=""))
     _apply_crds(release, plan)
     _recover(release)
-    before = (
-        _restore(release, chart) if is_rollback else _upgrade(release, chart, is_rollback=False)
-    )
+    before = _restore(release, chart) if is_rollback else _upgrade(release, chart, is_rollback=False)
     release.refresh()
     after = cluster.read(release.read_manifest())
     _delete_stuck_pods(cluster, after, is_rollback=is_rollback)
@@ -67,11 +51,7 @@ def install(release: Release, chart: Chart, receipts: ReceiptStore, *, is_rollba
             revision=release.last_revision,
             crds=plan.satisfied,
             crd_warnings=plan.conflicts + plan.warnings,
-            missed_restarts={
-                key: missed_restarts[key]
-                for key in map(hash_template, after)
-                if key in missed_restarts
-            },
+            missed_restarts={key: missed_restarts[key] for key in map(hash_template, after) if key in missed_restarts},
         )
     )
 
@@ -91,11 +71,7 @@ def remove(release: Release, *, purge: bool) -> None:
         if not purge:
             raise
         live = []  # The objects of a failed revision may be unreadable.
-    removable = [
-        item
-        for item in live
-        if release.may_change(item) and (purge or kind_of(item) not in _KINDS_WITH_DATA)
-    ]
+    removable = [item for item in live if release.may_change(item) and (purge or kind_of(item) not in _KINDS_WITH_DATA)]
     if len(removable) == len(live):
         cluster.run("helm", "uninstall", release.name, "--ignore-not-found")
     else:  # Helm would delete too much.
@@ -109,10 +85,7 @@ def remove(release: Release, *, purge: bool) -> None:
 def _is_claim_of(release: Release, claim: Object) -> bool:
     # The claims that a StatefulSet creates have its labels, but not Helm's annotations.
     instance = dig(claim, "metadata", "labels", "app.kubernetes.io/instance")
-    return (
-        release.may_change(claim)
-        and (annotation_of(claim, RELEASE_NAME) or instance) == release.name
-    )
+    return release.may_change(claim) and (annotation_of(claim, RELEASE_NAME) or instance) == release.name
 
 
 def _apply_crds(release: Release, plan: CrdPlan) -> None:
@@ -222,9 +195,7 @@ def _delete_stuck_pods(cluster: Cluster, live: Iterable[Object], *, is_rollback:
         cluster.delete(select_stuck_pods(workload, pods, is_rollback=is_rollback))
 
 
-def _wait_for(
-    cluster: Cluster, items: list[Object], condition: Callable[[Object], bool]
-) -> list[Object]:
+def _wait_for(cluster: Cluster, items: list[Object], condition: Callable[[Object], bool]) -> list[Object]:
     """Returns the live objects once they all meet the condition. Raises Unavailable."""
     deadline_s = time.monotonic() + CONTROLLER_TIMEOUT_S
     while waiting := [item for item in items if not condition(item)]:

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from functools import reduce
 
-from souverix.node.helm.objects import (
-    Object,
-    annotation_of,
-    dig,
-    kind_of,
-    managers_of,
-    with_metadata,
-)
+from souverix.node.helm.objects import Object, annotation_of, dig, kind_of, managers_of, with_metadata
 
 HELM_MANAGER = "helm"
 RELEASE_NAME = "meta.helm.sh/release-name"
@@ -56,8 +49,7 @@ def hand_over_fields(live: Object, wanted: Object) -> list[Object] | None:
     absorbed = [
         entry
         for entry in managers
-        if _is_manual_edit(entry)
-        or (entry.get("manager"), entry["operation"]) == (HELM_MANAGER, "Apply")
+        if _is_manual_edit(entry) or (entry.get("manager"), entry["operation"]) == (HELM_MANAGER, "Apply")
     ]
     fields: Object = reduce(_merge, (entry["fieldsV1"] for entry in absorbed), {})
     if copies := _find_dropped_keys(fields, wanted) | _find_dropped_account(fields, wanted):
@@ -91,8 +83,7 @@ def _find_dropped_account(owned: Object, wanted: object) -> Object:
     return {
         f"f:{name}": alias
         for name in ("spec", "template", "jobTemplate")
-        if f"f:{name}" in owned
-        and (alias := _find_dropped_account(owned[f"f:{name}"], dig(wanted, name)))
+        if f"f:{name}" in owned and (alias := _find_dropped_account(owned[f"f:{name}"], dig(wanted, name)))
     }
 
 

@@ -37,39 +37,23 @@ class Release:
         columns = f"--output=custom-columns=:.metadata.labels.{COMPONENT_LABEL}"
         try:
             components = self.cluster.run(
-                "kubectl",
-                "get",
-                "secrets",
-                self._selector,
-                columns,
-                "--no-headers",
-                "--request-timeout=20s",
+                "kubectl", "get", "secrets", self._selector, columns, "--no-headers", "--request-timeout=20s"
             ).split()
-            history = (
-                self.cluster.run("helm", "history", self.name, "--output=json")
-                if components
-                else "[]"
-            )
+            history = self.cluster.run("helm", "history", self.name, "--output=json") if components else "[]"
         except CommandFailed as error:
-            raise Unavailable(
-                f"failed to read the Helm release from the cluster: {error}"
-            ) from error
+            raise Unavailable(f"failed to read the Helm release from the cluster: {error}") from error
         self.history = json.loads(history)
         self.is_foreign = bool(components) and self.component not in components
 
     @property
     def last_revision(self) -> str:
         """The number, status and description of the last revision, or an empty string."""
-        return (
-            "{revision} {status} {description}".format_map(self.history[-1]) if self.history else ""
-        )
+        return "{revision} {status} {description}".format_map(self.history[-1]) if self.history else ""
 
     @property
     def is_interrupted(self) -> bool:
         """Whether a killed Helm has left a pending revision, which blocks all upgrades."""
-        return any(
-            last["status"].startswith(("pending-", "uninstalling")) for last in self.history[-1:]
-        )
+        return any(last["status"].startswith(("pending-", "uninstalling")) for last in self.history[-1:])
 
     def find_revision(self, **fields: str) -> int | None:
         """Returns the number of the last revision with these fields."""
@@ -80,15 +64,11 @@ class Release:
         """Returns the objects of a revision, by default the last. Hooks and `crds/` are not included."""
         if not self.history:
             return []
-        return self.cluster.parse(
-            self.cluster.run("helm", "get", "manifest", self.name, f"--revision={revision}")
-        )
+        return self.cluster.parse(self.cluster.run("helm", "get", "manifest", self.name, f"--revision={revision}"))
 
     def read_rollback_hooks(self, revision: int) -> list[Object]:
         """Returns the hooks that a rollback to the revision runs."""
-        hooks = self.cluster.parse(
-            self.cluster.run("helm", "get", "hooks", self.name, f"--revision={revision}")
-        )
+        hooks = self.cluster.parse(self.cluster.run("helm", "get", "hooks", self.name, f"--revision={revision}"))
         return [hook for hook in hooks if "rollback" in annotation_of(hook, HOOK)]
 
     def read_installed_manifests(self) -> list[Object]:
@@ -136,9 +116,7 @@ class ReceiptStore:
     def read(self) -> Receipt:
         """Returns the receipt. A missing or corrupt receipt counts as empty, which leads to a repair."""
         try:
-            return Receipt(
-                **json.loads(self._file.read_bytes()), crds=json.loads(self._crd_file.read_bytes())
-            )
+            return Receipt(**json.loads(self._file.read_bytes()), crds=json.loads(self._crd_file.read_bytes()))
         except (FileNotFoundError, ValueError, TypeError):
             return Receipt()
 

@@ -15,23 +15,8 @@ from souverix.node.helm.chart import Chart, Rendering
 from souverix.node.helm.cluster import Cluster
 from souverix.node.helm.crds import CRD_KIND, CrdPlan, defined_kind, is_current, plan_crds
 from souverix.node.helm.errors import CommandFailed, Rejected, Unavailable
-from souverix.node.helm.objects import (
-    Object,
-    Snapshot,
-    kind_of,
-    name_of,
-    namespace_of,
-    title_of,
-    with_metadata,
-)
-from souverix.node.helm.ownership import (
-    HELM_MANAGER,
-    RESOURCE_POLICY,
-    is_edited,
-    is_kept,
-    owner_of,
-    with_owner,
-)
+from souverix.node.helm.objects import Object, Snapshot, kind_of, name_of, namespace_of, title_of, with_metadata
+from souverix.node.helm.ownership import HELM_MANAGER, RESOURCE_POLICY, is_edited, is_kept, owner_of, with_owner
 from souverix.node.helm.release import Release
 from souverix.node.helm.workloads import find_blocked_strategy
 
@@ -91,9 +76,7 @@ def read_owned_objects(release: Release, rendering: Rendering) -> Snapshot:
         if not release.may_change(item):
             raise Rejected(f"{title_of(item)} belongs to Helm release {owner_of(item)}")
     try:
-        dropped = release.cluster.read(
-            item for item in release.read_installed_manifests() if not live.find(item)
-        )
+        dropped = release.cluster.read(item for item in release.read_installed_manifests() if not live.find(item))
     except CommandFailed:
         return live  # The objects of a failed revision may be unreadable, which must not block a rollback.
     for item in dropped:
@@ -105,9 +88,7 @@ def read_owned_objects(release: Release, rendering: Rendering) -> Snapshot:
     return live
 
 
-def validate(
-    release: Release, rendering: Rendering, live: Snapshot, prerequisites: Iterable[Object] = ()
-) -> None:
+def validate(release: Release, rendering: Rendering, live: Snapshot, prerequisites: Iterable[Object] = ()) -> None:
     """Sends the objects to the server in a dry run. Raises Rejected or Unavailable.
 
     `prerequisites` are the namespace and the CRDs that the installation has yet to apply.
@@ -117,20 +98,15 @@ def validate(
     new_items = [item for item in items if not live.find(item)]
     new_namespaces = {name_of(item) for item in new_items if kind_of(item) == "Namespace"}
     changing_kinds = {
-        defined_kind(item)
-        for item in items
-        if kind_of(item) == CRD_KIND and not is_current(item, live.find(item))
+        defined_kind(item) for item in items if kind_of(item) == CRD_KIND and not is_current(item, live.find(item))
     }
     probes = [
-        _probe_object(with_owner(item, cluster.namespace, release.name), live.find(item))
-        for item in rendering.objects
+        _probe_object(with_owner(item, cluster.namespace, release.name), live.find(item)) for item in rendering.objects
     ]
     # Helm recreates hooks, so their immutable fields may change.
     probes += [_Probe(hook, is_created_anew=True) for hook in rendering.hooks]
     probes = [
-        _move_to_stand_in(probe)
-        if (namespace_of(probe.item) or cluster.namespace) in new_namespaces
-        else probe
+        _move_to_stand_in(probe) if (namespace_of(probe.item) or cluster.namespace) in new_namespaces else probe
         for probe in probes
         if kind_of(probe.item) not in changing_kinds
     ]
@@ -191,9 +167,7 @@ def _deserves_retry(cluster: Cluster, probe: _Probe, error: CommandFailed) -> bo
     if probe.is_edited:  # Reverting the edits does not make an immutable field mutable.
         return not _IMMUTABLE_FIELD_ERROR.search(error.stderr)
     try:
-        return probe.is_created_anew and (
-            not name_of(probe.item) or any(cluster.read([probe.item]))
-        )
+        return probe.is_created_anew and (not name_of(probe.item) or any(cluster.read([probe.item])))
     except CommandFailed:
         return False
 
@@ -210,9 +184,7 @@ def _dry_run(cluster: Cluster, *items: Object) -> CommandFailed | None:
     return None
 
 
-def _is_inconclusive(
-    error: CommandFailed, probe: _Probe, new_items: Iterable[Object], *, is_exact: bool
-) -> bool:
+def _is_inconclusive(error: CommandFailed, probe: _Probe, new_items: Iterable[Object], *, is_exact: bool) -> bool:
     """Returns whether the error may be caused by the dry run's circumstances instead of by the object."""
     if (
         probe.is_in_stand_in

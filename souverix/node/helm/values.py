@@ -39,9 +39,7 @@ def check_values(values: Object, allowed_values: str) -> None:
             problems.append(f"the release does not list the value {name} in allowed-values")
         # Null would make Helm delete the chart's default value.
         elif value is None or not any(pattern.fullmatch(text) for pattern in patterns):
-            problems.append(
-                f"the value {name} does not match its pattern in the release's allowed-values"
-            )
+            problems.append(f"the value {name} does not match its pattern in the release's allowed-values")
     if problems:
         raise Rejected("\n".join(problems))
 

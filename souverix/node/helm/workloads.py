@@ -59,14 +59,10 @@ def find_blocked_strategy(wanted: Object, live: Object | None) -> str:
 
 def can_have_stuck_pods(workload: Object) -> bool:
     """Returns whether Kubernetes waits forever for the workload's broken pods, instead of replacing them."""
-    return kind_of(workload) == "StatefulSet.apps" or (
-        kind_of(workload) == "DaemonSet.apps" and is_on_delete(workload)
-    )
+    return kind_of(workload) == "StatefulSet.apps" or (kind_of(workload) == "DaemonSet.apps" and is_on_delete(workload))
 
 
-def select_stuck_pods(
-    workload: Object, pods: Iterable[Object], *, is_rollback: bool
-) -> list[Object]:
+def select_stuck_pods(workload: Object, pods: Iterable[Object], *, is_rollback: bool) -> list[Object]:
     """Returns the outdated pods that are not ready, for a workload that `can_have_stuck_pods`.
 
     An upgrade respects `OnDelete`. It also spares a revision that is still serving, whose pod may just be starting.

@@ -73,9 +73,7 @@ def collect_inventory(host: Host, now_us: int) -> ObservedInventory:
     chunks: dict[str, bytes] = {}
     package_count = len(packages.debian) + len(packages.rpm) + len(packages.python)
     if package_count:
-        for blob in _build_package_blobs(
-            packages, inventory.os.SerializeToString(deterministic=True)
-        ):
+        for blob in _build_package_blobs(packages, inventory.os.SerializeToString(deterministic=True)):
             inventory.blobs.append(blob.reference)
             chunks |= blob.chunks
     return ObservedInventory(inventory, chunks, package_count)
@@ -89,9 +87,7 @@ def _build_package_blobs(packages: Packages, os: bytes) -> list[Blob]:
     return [blob for blob in blobs if blob is not None]
 
 
-def change_digest(
-    inventory: observation_pb2.Inventory, reported_free_bytes: Mapping[str, int] | None = None
-) -> bytes:
+def change_digest(inventory: observation_pb2.Inventory, reported_free_bytes: Mapping[str, int] | None = None) -> bytes:
     """Returns a digest that changes only when the inventory changes enough to be reported.
 
     Free space counts as unchanged if it is close to its mount point's entry in `reported_free_bytes`.
@@ -118,8 +114,5 @@ def evaluate_health(inventory: observation_pb2.Inventory) -> tuple[node_pb2.Runt
         and filesystem.available_bytes < filesystem.capacity_bytes * MIN_FREE_FRACTION
     ]
     if full_mounts:
-        return (
-            node_pb2.RUNTIME_HEALTH_DEGRADED,
-            f"file system nearly full: {', '.join(full_mounts)}",
-        )
+        return (node_pb2.RUNTIME_HEALTH_DEGRADED, f"file system nearly full: {', '.join(full_mounts)}")
     return node_pb2.RUNTIME_HEALTH_OK, ""

@@ -86,12 +86,8 @@ class LinuxHost:
         debian_packages, rpm_packages = collect(read_debian_packages), collect(read_rpm_packages)
         if not (debian_packages or rpm_packages or errors):
             errors.append("no dpkg or RPM database lists any packages")
-        conda_packages = interpreter_packages(
-            Path(sys.prefix, "share/interpreter.toml"), os.uname().machine
-        )
-        kernel = " ".join(
-            self._read_text(f"proc/sys/kernel/{name}") for name in ("osrelease", "version")
-        )
+        conda_packages = interpreter_packages(Path(sys.prefix, "share/interpreter.toml"), os.uname().machine)
+        kernel = " ".join(self._read_text(f"proc/sys/kernel/{name}") for name in ("osrelease", "version"))
         return Packages(
             debian=debian_packages,
             python=tuple(python_packages()),
@@ -106,8 +102,7 @@ class LinuxHost:
         dmi_directory = "sys/class/dmi/id"
         hardware = supply_chain_pb2.HardwareIdentity(
             manufacturer=self._read_text(f"{dmi_directory}/sys_vendor"),
-            model=self._read_text(f"{dmi_directory}/product_name")
-            or self._read_text("proc/device-tree/model"),
+            model=self._read_text(f"{dmi_directory}/product_name") or self._read_text("proc/device-tree/model"),
             serial=self._read_text(f"{dmi_directory}/product_serial")
             or self._read_text("proc/device-tree/serial-number"),
         )
@@ -120,9 +115,7 @@ class LinuxHost:
     def registers(self) -> list[Register]:
         """Measures the software stack from the firmware to the agent, as far as it is visible from user space."""
         return [
-            self._measure_text_files(
-                "firmware", "sys/class/dmi/id", ("bios_vendor", "bios_version", "bios_date")
-            ),
+            self._measure_text_files("firmware", "sys/class/dmi/id", ("bios_vendor", "bios_version", "bios_date")),
             self._measure_text_files("kernel", "proc/sys/kernel", ("osrelease", "version")),
             self._measure_text_files("kernel.cmdline", "proc", ("cmdline",)),
             self._measure_text_files("boot.id", "proc/sys/kernel/random", ("boot_id",)),
@@ -158,12 +151,8 @@ class LinuxHost:
         ]
         if not batteries:
             return None
-        weighted_charges = (
-            batteries if all(size for _, size in batteries) else [(pct, 1) for pct, _ in batteries]
-        )
-        return sum(pct * size for pct, size in weighted_charges) // sum(
-            size for _, size in weighted_charges
-        )
+        weighted_charges = batteries if all(size for _, size in batteries) else [(pct, 1) for pct, _ in batteries]
+        return sum(pct * size for pct, size in weighted_charges) // sum(size for _, size in weighted_charges)
 
     def _charge_pct(self, supply: str) -> int | None:
         """Returns a battery's charge in percent, or None if unknown.
@@ -217,10 +206,7 @@ class LinuxHost:
     def _core_topology(self) -> set[tuple[str, str]]:
         """Returns the (socket, core) pairs from sysfs, for architectures that omit them from cpuinfo."""
         return {
-            (
-                self._read_text(f"{topology_dir}/physical_package_id"),
-                self._read_text(f"{topology_dir}/core_id"),
-            )
+            (self._read_text(f"{topology_dir}/physical_package_id"), self._read_text(f"{topology_dir}/core_id"))
             for topology_dir in self._glob("sys/devices/system/cpu", "cpu[0-9]*/topology")
         }
 
@@ -234,8 +220,7 @@ class LinuxHost:
                     observation_pb2.Disk(
                         device=Path(block).name,
                         model=self._read_text(f"{block}/device/model"),
-                        serial=self._read_text(f"{block}/device/serial")
-                        or self._read_text(f"{block}/serial"),
+                        serial=self._read_text(f"{block}/device/serial") or self._read_text(f"{block}/serial"),
                         capacity_bytes=capacity_bytes,
                     )
                 )
@@ -273,9 +258,7 @@ class LinuxHost:
     def _read_mounts(self, process: str) -> list[_Mount]:
         return list(filter(None, map(_parse_mount, self._read_lines(f"proc/{process}/mountinfo"))))
 
-    def _stat_filesystem(
-        self, source: str, mount_point: str, fs_type: str
-    ) -> observation_pb2.Filesystem | None:
+    def _stat_filesystem(self, source: str, mount_point: str, fs_type: str) -> observation_pb2.Filesystem | None:
         try:
             fs_stats = os.statvfs(self._root / mount_point.lstrip("/"))
         except OSError:
@@ -331,9 +314,7 @@ class LinuxHost:
 
     def _read_number(self, path: str, name: str) -> int:
         """Returns the number on the first line that starts with `name`, or 0 if there is none."""
-        values = (
-            line.removeprefix(name) for line in self._read_lines(path) if line.startswith(name)
-        )
+        values = (line.removeprefix(name) for line in self._read_lines(path) if line.startswith(name))
         return _parse_int(next(values, "").strip().split(" ")[0])
 
     def _read_text(self, path: str) -> str:

@@ -28,9 +28,7 @@ MAX_BLOB_BYTES = 16 * 1024 * 1024
 """Maximum size of a reported package list: far larger than any real list, and far smaller than the backlog."""
 
 
-UNPACKED_STATES = frozenset(
-    {"installed", "triggers-pending", "triggers-awaited", "half-configured", "unpacked"}
-)
+UNPACKED_STATES = frozenset({"installed", "triggers-pending", "triggers-awaited", "half-configured", "unpacked"})
 """States in which a Debian package's files are on disk (dpkg(1), "Package states")."""
 
 _SINGLE_BUILT_USING = re.compile(r"(\S+) \(= (\S+)\)")
@@ -162,19 +160,14 @@ def python_packages() -> list[PythonPackage]:
     `importlib.metadata` would give the same result, but it also parses descriptions and permanently uses 1.6 MB of
     memory.
     """
-    return sorted(
-        {package for directory in sys.path for package in find_python_packages(Path(directory))}
-    )
+    return sorted({package for directory in sys.path for package in find_python_packages(Path(directory))})
 
 
 def find_python_packages(directory: Path) -> Iterator[PythonPackage]:
     """Yields the Python distributions installed in a directory."""
     for pattern in ("*.dist-info/METADATA", "*.egg-info/PKG-INFO", "*.egg-info"):
         for file in directory.glob(pattern):
-            with (
-                contextlib.suppress(OSError),
-                file.open(encoding="utf-8", errors="replace") as lines,
-            ):
+            with contextlib.suppress(OSError), file.open(encoding="utf-8", errors="replace") as lines:
                 headers = next(_parse_stanzas(lines), {})
                 if "name" in headers and "version" in headers:
                     yield PythonPackage(headers["name"], headers["version"])
@@ -187,17 +180,14 @@ def interpreter_packages(pins_file: Path, machine: str) -> list[CondaPackage]:
             if table["machine"] == machine:
                 pinned_builds = (spec.split("=") for spec in table["builds"])
                 return sorted(
-                    CondaPackage(name, version, build, table["platform"])
-                    for name, version, build in pinned_builds
+                    CondaPackage(name, version, build, table["platform"]) for name, version, build in pinned_builds
                 )
     return []
 
 
 def build_packages_blob(packages: Packages) -> Blob | None:
     """Encodes the package list as a canonical JSON blob. Returns None if it exceeds `MAX_BLOB_BYTES`."""
-    python: list[Json] = [
-        {"name": package.name, "version": package.version} for package in packages.python
-    ]
+    python: list[Json] = [{"name": package.name, "version": package.version} for package in packages.python]
     document: dict[str, Json] = {
         "debian": list(map(_debian_entry, packages.debian)),
         "python": python,
@@ -213,9 +203,7 @@ def build_packages_blob(packages: Packages) -> Blob | None:
 
 def split_into_chunks(content: bytes, name: str, media_type: str) -> Blob:
     """Splits `content` into chunks and returns them with a blob reference."""
-    ordered_chunks = [
-        content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
-    ]
+    ordered_chunks = [content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)]
     chunks = {sha256_digest(chunk): chunk for chunk in ordered_chunks}
     reference = observation_pb2.BlobRef(
         name=name, media_type=media_type, digest=sha256_digest(content), size_bytes=len(content)
@@ -227,22 +215,14 @@ def split_into_chunks(content: bytes, name: str, media_type: str) -> Blob:
 
 
 def _debian_entry(package: DebianPackage) -> dict[str, Json]:
-    entry: dict[str, Json] = {
-        "name": package.name,
-        "version": package.version,
-        "architecture": package.architecture,
-    }
+    entry: dict[str, Json] = {"name": package.name, "version": package.version, "architecture": package.architecture}
     if package.source:
         entry["source"] = package.source
     return entry
 
 
 def _rpm_entry(package: RpmPackage) -> dict[str, Json]:
-    return {
-        "name": package.name,
-        "version": package.full_version,
-        "architecture": package.architecture,
-    }
+    return {"name": package.name, "version": package.full_version, "architecture": package.architecture}
 
 
 def _parse_stanzas(lines: Iterable[str]) -> Iterator[dict[str, str]]:

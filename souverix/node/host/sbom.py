@@ -64,18 +64,11 @@ def build_sbom_blob(packages: Packages, os: observation_pb2.OperatingSystem) -> 
         "bomFormat": "CycloneDX",
         "specVersion": SPEC_VERSION,
         "version": 1,
-        "metadata": {
-            "component": _host_component(os),
-            "properties": properties,
-        },
+        "metadata": {"component": _host_component(os), "properties": properties},
         "components": list(components.values()),
     }
     content = rfc8785.dumps(document)
-    return (
-        split_into_chunks(content, BLOB_NAME, MEDIA_TYPE)
-        if len(content) <= MAX_SBOM_BYTES
-        else None
-    )
+    return split_into_chunks(content, BLOB_NAME, MEDIA_TYPE) if len(content) <= MAX_SBOM_BYTES else None
 
 
 def _list_covered_types(packages: Packages) -> list[str]:
@@ -92,9 +85,7 @@ def _host_component(os: observation_pb2.OperatingSystem) -> Json:
     return {"type": "operating-system", "bom-ref": "host", "name": name, **version}
 
 
-def _debian_component(
-    package: DebianPackage, os: observation_pb2.OperatingSystem
-) -> dict[str, Json]:
+def _debian_component(package: DebianPackage, os: observation_pb2.OperatingSystem) -> dict[str, Json]:
     qualifiers = {"arch": package.architecture} if package.architecture else {}
     purl = PackageURL("deb", os.id or None, package.name, package.version, qualifiers)
     component = _library_component(package, purl)
@@ -108,11 +99,7 @@ def _debian_component(
 
 def _rpm_component(package: RpmPackage, os: observation_pb2.OperatingSystem) -> dict[str, Json]:
     # PackageURL omits empty qualifiers.
-    qualifiers = {
-        "arch": package.architecture,
-        "epoch": str(package.epoch or ""),
-        "upstream": package.source_rpm,
-    }
+    qualifiers = {"arch": package.architecture, "epoch": str(package.epoch or ""), "upstream": package.source_rpm}
     vendor = "redhat" if os.id in ("rhel", "rhcos") else os.id
     purl = PackageURL("rpm", vendor or None, package.name, package.version, qualifiers)
     return {**_library_component(package, purl), "version": package.full_version}
@@ -125,9 +112,7 @@ def _python_component(distribution: PythonPackage) -> dict[str, Json]:
 
 def _conda_component(package: CondaPackage) -> dict[str, Json]:
     qualifiers = {"build": package.build, "channel": "conda-forge", "subdir": package.platform}
-    return _library_component(
-        package, PackageURL("conda", None, package.name, package.version, qualifiers)
-    )
+    return _library_component(package, PackageURL("conda", None, package.name, package.version, qualifiers))
 
 
 def _library_component(

@@ -54,17 +54,9 @@ class AddressBook:
         known_addresses, settings = self._stored_addresses.learned, self._settings
         direct = is_direct(route, known_addresses.controllers, advertised_addresses.controllers)
         controllers, enrollment = (
-            tuple(
-                learn_addresses(
-                    *address_lists, route, direct=direct, uses_tls=settings.tls is not None
-                )
-            )
+            tuple(learn_addresses(*address_lists, route, direct=direct, uses_tls=settings.tls is not None))
             for address_lists in (
-                (
-                    settings.controllers,
-                    known_addresses.controllers,
-                    advertised_addresses.controllers,
-                ),
+                (settings.controllers, known_addresses.controllers, advertised_addresses.controllers),
                 (settings.enrollment, known_addresses.enrollment, advertised_addresses.enrollment),
             )
         )
@@ -94,11 +86,7 @@ class AddressBook:
         # If `enrollment` is unset, the operator has opted out of certificate recovery and remote wipe.
         if settings.enrollment:
             self.enrollment[:] = dict.fromkeys(
-                (
-                    *assigned_addresses.enrollment,
-                    *settings.enrollment,
-                    *learned_addresses.enrollment,
-                )
+                (*assigned_addresses.enrollment, *settings.enrollment, *learned_addresses.enrollment)
             )
 
     def _read(self) -> _StoredAddresses:
@@ -112,11 +100,7 @@ class AddressBook:
         except (OSError, ValueError, TypeError) as error:
             self._log.warning("addresses_unreadable", cause=error)
             return default_addresses
-        return (
-            stored_addresses
-            if stored_addresses.configured == default_addresses.configured
-            else default_addresses
-        )
+        return stored_addresses if stored_addresses.configured == default_addresses.configured else default_addresses
 
     def _write(self, stored_addresses: _StoredAddresses) -> None:
         if stored_addresses != self._on_disk:

@@ -14,13 +14,7 @@ from google.protobuf.message import DecodeError
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
 from souverix.trust.anchors import get_ca_refs
-from souverix.trust.certificates import (
-    MAX_CHAIN_LENGTH,
-    Chain,
-    ca_domain_path,
-    parse_der,
-    verify_chain,
-)
+from souverix.trust.certificates import MAX_CHAIN_LENGTH, Chain, ca_domain_path, parse_der, verify_chain
 from souverix.trust.controller_proofs import FrameTags, challenge_message
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
@@ -68,9 +62,7 @@ class Authenticator:
         if self._tags is None:
             return self._verify_challenge(sealed_frame)
         if not hmac.compare_digest(sealed_frame.seal, self._tags.next_tag(sealed_frame.frame)):
-            raise NotAuthentic(
-                "invalid authentication tag: a frame was forged, modified, dropped or reordered"
-            )
+            raise NotAuthentic("invalid authentication tag: a frame was forged, modified, dropped or reordered")
         return _parse_frame(sealed_frame.frame)
 
     def _verify_challenge(self, sealed_frame: nodelink_pb2.SealedFrame) -> Response:
@@ -80,13 +72,9 @@ class Authenticator:
             raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
         frame = _parse_frame(sealed_frame.frame)
         if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:
-            raise NotAuthentic(
-                "the controller's challenge does not match the hello message that this agent sent"
-            )
+            raise NotAuthentic("the controller's challenge does not match the hello message that this agent sent")
         if frame.fence.controller != chain.identity.name:
-            raise NotAuthentic(
-                f"{chain.identity.principal} presented another controller's fencing token"
-            )
+            raise NotAuthentic(f"{chain.identity.principal} presented another controller's fencing token")
         try:
             self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed_frame.frame)
         except ValueError as error:
@@ -99,13 +87,9 @@ class Authenticator:
         """
         credentials = self._credentials
         try:
-            presented_certificates = [
-                parse_der(der) for der in sealed_frame.certificates[: MAX_CHAIN_LENGTH + 1]
-            ]
+            presented_certificates = [parse_der(der) for der in sealed_frame.certificates[: MAX_CHAIN_LENGTH + 1]]
             # Tolerate a slow local clock: an issued certificate proves that its start time has passed.
-            now = max(
-                [datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented_certificates)]
-            )
+            now = max([datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented_certificates)])
             chain = verify_chain(presented_certificates, credentials.roots, now)
             credentials.pins.require(get_ca_refs(chain.certificates[1:]))
         except CertificateRejected as error:

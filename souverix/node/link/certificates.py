@@ -20,12 +20,7 @@ from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
 from souverix.trust.anchors import get_ca_refs
-from souverix.trust.certificates import (
-    compute_certificate_key_hash,
-    parse_pem,
-    to_der,
-    verify_chain,
-)
+from souverix.trust.certificates import compute_certificate_key_hash, parse_pem, to_der, verify_chain
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRejected, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
@@ -89,9 +84,7 @@ class AgentCertificate:
     def agent_tls(self) -> ClientTls:
         """Returns the TLS configuration that an agent uses to connect to its controller or a relay."""
         credentials = self.current()
-        return ClientTls.from_credentials(
-            credentials, get_node_server_name(credentials.controller_name())
-        )
+        return ClientTls.from_credentials(credentials, get_node_server_name(credentials.controller_name()))
 
     def controller_tls(self) -> ClientTls:
         """Returns the TLS configuration that a relay uses to connect to its controller."""
@@ -109,10 +102,7 @@ class AgentCertificate:
         while True:
             await asyncio.sleep(POLL_S)
             credentials = self.current()
-            if (credentials.chain_pem, credentials.roots_pem) == (
-                active_tls.chain_pem,
-                active_tls.roots_pem,
-            ):
+            if (credentials.chain_pem, credentials.roots_pem) == (active_tls.chain_pem, active_tls.roots_pem):
                 continue
             renewed_tls = ClientTls.from_credentials(credentials, active_tls.server_name)
             if await _is_accepted(renewed_tls, route):
@@ -155,10 +145,7 @@ class AgentCertificate:
         is accepted.
         """
         auth_context = context.auth_context()
-        leaf, intermediates = (
-            auth_context.get(_LEAF_PROPERTY),
-            auth_context.get(_CHAIN_PROPERTY, [b""]),
-        )
+        leaf, intermediates = (auth_context.get(_LEAF_PROPERTY), auth_context.get(_CHAIN_PROPERTY, [b""]))
         if not leaf:
             return "no client certificate was presented"
         credentials = self._credentials.current
@@ -173,10 +160,7 @@ class AgentCertificate:
         except CertificateRejected as error:
             return str(error)
         identity = chain.identity
-        if identity.kind is Kind.RELAY or (identity.kind, identity.name) == (
-            Kind.NODE,
-            node or identity.name,
-        ):
+        if identity.kind is Kind.RELAY or (identity.kind, identity.name) == (Kind.NODE, node or identity.name):
             return ""
         return f"the certificate belongs to {identity.principal}, not to {node or 'a node'}"
 
@@ -198,9 +182,7 @@ def load_agent_certificate(files: TrustFiles, name: str, kinds: Sequence[Kind]) 
     certificate = AgentCertificate(files, EventLog(name))
     identity = certificate.identity
     if identity.name != name or identity.kind not in kinds:
-        raise SettingsInvalid(
-            f"tls: the certificate belongs to {identity}, expected {' or '.join(kinds)} {name}"
-        )
+        raise SettingsInvalid(f"tls: the certificate belongs to {identity}, expected {' or '.join(kinds)} {name}")
     return certificate
 
 

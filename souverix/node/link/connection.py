@@ -23,15 +23,7 @@ from souverix.node.errors import NotAuthentic, ReplayRejected, SequenceReset, St
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.effects import (
-    CERTIFICATE_RENEWED,
-    Dial,
-    Effect,
-    Send,
-    SendGoodbye,
-    SendHeartbeat,
-    SendResult,
-)
+from souverix.node.link.effects import CERTIFICATE_RENEWED, Dial, Effect, Send, SendGoodbye, SendHeartbeat, SendResult
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
 from souverix.node.link.link_states import ESTABLISHED_STATES, LinkState, LinkTrigger
 from souverix.tasks import restart_on_failure, spawn
@@ -45,10 +37,7 @@ if TYPE_CHECKING:
 
 def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
     """Returns the gRPC channel options for agents and relays."""
-    return (
-        ("grpc.max_receive_message_length", max_message_bytes),
-        ("grpc.max_send_message_length", max_message_bytes),
-    )
+    return (("grpc.max_receive_message_length", max_message_bytes), ("grpc.max_send_message_length", max_message_bytes))
 
 
 CHANNEL_OPTIONS = channel_options(MAX_MESSAGE_BYTES)
@@ -215,9 +204,7 @@ class LinkConnection:
                 call.cancel()
                 for task in (read_task, write_task, watch_task):
                     task.cancel()
-                results = await asyncio.gather(
-                    read_task, write_task, watch_task, return_exceptions=True
-                )
+                results = await asyncio.gather(read_task, write_task, watch_task, return_exceptions=True)
         for result in results:
             if isinstance(result, Exception):
                 raise result
@@ -285,9 +272,7 @@ class LinkConnection:
                     return None
                 if not isinstance(send, SendGoodbye):
                     chunk = frame.replay_chunk
-                    last_sequence = (
-                        frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
-                    )
+                    last_sequence = frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
                     is_replay_end = bool(chunk.signature)
                     self.link.record_sent(send, now_s, last_sequence, is_end=is_replay_end)
                 is_urgent = skips_queue or isinstance(send, SendHeartbeat | SendGoodbye)

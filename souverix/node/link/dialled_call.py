@@ -87,9 +87,7 @@ class DialledCall:
         if self.connection is not None and not (self._is_rejected or keeps_route):
             self._dialer.record_disconnect(self.connection.route)
 
-    async def _open(
-        self, pending_connection: Awaitable[Connection], start_call: Callable[[Any], Any]
-    ) -> Connection:
+    async def _open(self, pending_connection: Awaitable[Connection], start_call: Callable[[Any], Any]) -> Connection:
         connection = self.connection = await pending_connection
         self._plan.address, self._plan.route = connection.route.address, connection.route
         self._call = start_call(connection.channel)
@@ -100,9 +98,7 @@ class DialledCall:
         if self.connection is not None:
             # Respect the leader's retry-after delay, even if a standby redirects to it.
             usable_hint = "" if self._plan.is_backing_off(leader_hint) else leader_hint
-            self._plan.has_other_route = self._dialer.record_rejection(
-                self.connection.route, usable_hint
-            )
+            self._plan.has_other_route = self._dialer.record_rejection(self.connection.route, usable_hint)
 
 
 def _is_welcome(frame: Any) -> bool:

@@ -70,11 +70,7 @@ class DialPlan:
         """Returns the next dial, excluding addresses whose retry-after delay will not have expired by then."""
         dial_time_s = min(map(self._compute_earliest_dial_s, self.addresses))
         return NextDial(
-            tuple(
-                address
-                for address in self.addresses
-                if self._compute_earliest_dial_s(address) <= dial_time_s
-            ),
+            tuple(address for address in self.addresses if self._compute_earliest_dial_s(address) <= dial_time_s),
             dial_time_s,
         )
 
@@ -86,9 +82,7 @@ class DialPlan:
         """Sets the window in seconds over which the controller's nodes spread their reconnection attempts."""
         self._spread_s = min(max(spread_s, 0.0), MAX_SPREAD_S)
 
-    def record_close(
-        self, address: str, now_s: float, *, steady: bool, retry_after_s: float | None
-    ) -> None:
+    def record_close(self, address: str, now_s: float, *, steady: bool, retry_after_s: float | None) -> None:
         """Records a closed link or failed attempt, and schedules the next dial.
 
         Args:
@@ -116,9 +110,7 @@ class DialPlan:
                 for blocked_address, until_s in self._blocked_until_s.items()
                 if until_s > now_s
             }
-            self._blocked_until_s[address] = now_s + requested_s * (
-                1 + RETRY_AFTER_JITTER * self._random_source()
-            )
+            self._blocked_until_s[address] = now_s + requested_s * (1 + RETRY_AFTER_JITTER * self._random_source())
 
     def pause_until(self, time_s: float) -> None:
         """Resets the backoff and schedules the next dial for `time_s`, over the current route."""

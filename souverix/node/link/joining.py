@@ -37,11 +37,7 @@ from souverix.tpm.errors import TpmError
 from souverix.trust import files
 from souverix.trust.ca import new_csr
 from souverix.trust.ca_pins import CaPins
-from souverix.trust.certificates import (
-    compute_certificate_key_hash,
-    parse_der,
-    to_der,
-)
+from souverix.trust.certificates import compute_certificate_key_hash, parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
@@ -81,22 +77,13 @@ async def call_own_controller(
     # The thief of a root CA can issue any generation, so generations are not carried over to a manually chosen root.
     roots, pins = ((), CaPins()) if root_fingerprint else (credentials.roots, credentials.pins)
     pinned_roots = PinnedRoots(
-        roots,
-        root_fingerprint,
-        credentials.path,
-        since=credentials.leaf.not_valid_before_utc,
-        cas=pins,
+        roots, root_fingerprint, credentials.path, since=credentials.leaf.not_valid_before_utc, cas=pins
     )
     return await call_controller(addresses, credentials.identity.domain, pinned_roots, call)
 
 
 async def enroll(
-    addresses: Sequence[str],
-    pinned_roots: PinnedRoots,
-    token: str,
-    node: str,
-    key: TlsKey,
-    is_relay: bool = False,
+    addresses: Sequence[str], pinned_roots: PinnedRoots, token: str, node: str, key: TlsKey, is_relay: bool = False
 ) -> IssuedChain | PendingApproval:
     """Requests a certificate with a token. Safe to retry. Raises JoinRejected, JoinUnavailable.
 
@@ -109,12 +96,8 @@ async def enroll(
         is_relay: Whether the machine is configured as a relay.
     """
 
-    async def send_request(
-        controller: VerifiedController, stub: Any
-    ) -> IssuedChain | PendingApproval:
-        request = join_pb2.EnrollRequest(
-            token=token, node=node, request=new_csr(key), is_relay=is_relay
-        )
+    async def send_request(controller: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
+        request = join_pb2.EnrollRequest(token=token, node=node, request=new_csr(key), is_relay=is_relay)
         response = await call_join_method(controller.route, stub.Enroll, request)
         if response.HasField("pending"):
             return PendingApproval.from_proto(response.pending)
@@ -125,9 +108,7 @@ async def enroll(
     return await call_controller(addresses, token.partition(".")[0], pinned_roots, send_request)
 
 
-async def find_own_controller(
-    addresses: Sequence[str], credentials: files.Credentials
-) -> VerifiedController:
+async def find_own_controller(addresses: Sequence[str], credentials: files.Credentials) -> VerifiedController:
     """Finds and verifies this machine's controller, following domain moves. Raises JoinRejected, JoinUnavailable."""
 
     async def return_controller(controller: VerifiedController, stub: Any) -> VerifiedController:
@@ -136,9 +117,7 @@ async def find_own_controller(
     return await call_own_controller(addresses, credentials, return_controller)
 
 
-async def build_signed_request(
-    old_credentials: files.Credentials, key: TlsKey, nonce: bytes
-) -> tuple[bytes, bytes]:
+async def build_signed_request(old_credentials: files.Credentials, key: TlsKey, nonce: bytes) -> tuple[bytes, bytes]:
     """Returns a CSR for `key`, and a signature over it made with the old key. Raises JoinUnavailable."""
 
     def build() -> tuple[bytes, bytes]:
@@ -166,20 +145,13 @@ async def recover(
 
     async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
         route, identity = verified.route, old_credentials.identity
-        challenge = await call_join_method(
-            route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest()
-        )
+        challenge = await call_join_method(route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
         request, signature = await build_signed_request(old_credentials, key, challenge.nonce)
         call_request = join_pb2.RecoverCertificateRequest(
-            certificate=to_der(old_credentials.leaf),
-            request=request,
-            nonce=challenge.nonce,
-            signature=signature,
+            certificate=to_der(old_credentials.leaf), request=request, nonce=challenge.nonce, signature=signature
         )
         if sign_as_agent is not None and _has_ca_changed(old_credentials, verified):
-            call_request.agent_signature = sign_as_agent(
-                build_pinned_key_message(challenge.nonce, request)
-            )
+            call_request.agent_signature = sign_as_agent(build_pinned_key_message(challenge.nonce, request))
         response = await call_join_method(route, stub.RecoverCertificate, call_request)
         return verify_issued_certificate(
             response.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
@@ -192,14 +164,12 @@ def _has_ca_changed(old_credentials: files.Credentials, controller: VerifiedCont
     """Returns whether the issuing CA's key has changed. A domain move alone does not change the key."""
     if controller.path == old_credentials.path:
         return must_renew(old_credentials, controller.bundle)
-    return compute_certificate_key_hash(
-        parse_der(controller.bundle.authorities[0])
-    ) != compute_certificate_key_hash(old_credentials.ca_chain[0])
+    return compute_certificate_key_hash(parse_der(controller.bundle.authorities[0])) != compute_certificate_key_hash(
+        old_credentials.ca_chain[0]
+    )
 
 
-async def fetch_wipe_order(
-    addresses: Sequence[str], credentials: files.Credentials
-) -> tuple[str, str]:
+async def fetch_wipe_order(addresses: Sequence[str], credentials: files.Credentials) -> tuple[str, str]:
     """Returns the ID of this node's wipe order and the domain that issued it.
 
     Raises JoinRejected (including when there is no order) or JoinUnavailable.
@@ -237,9 +207,7 @@ async def confirm_wipe(
 # Helpers for the commands that write a certificate to a directory.
 
 
-def load_pinned_roots(
-    directory: Path, fingerprint: str, roots: Path | None, cas: CaPins | None = None
-) -> PinnedRoots:
+def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None, cas: CaPins | None = None) -> PinnedRoots:
     """Returns the trusted root CAs from a fingerprint, a file, or roots.pem in `directory`, in that order.
 
     `cas` has a token's CA generations. Raises SettingsInvalid if no root is available, or FilesUnusable.
@@ -274,9 +242,7 @@ async def enroll_into_directory(
     Waits up to `timeout_s` seconds for approval. Raises SettingsInvalid, JoinRejected, JoinUnavailable, TrustError.
     """
     if token.count(".") != 2:
-        raise SettingsInvalid(
-            "invalid token: expected DOMAIN.ID.SECRET; check that it was copied completely"
-        )
+        raise SettingsInvalid("invalid token: expected DOMAIN.ID.SECRET; check that it was copied completely")
     domain = token.partition(".")[0]
     key = load_or_create_pending_key(directory)
     deadline_s = time.monotonic() + timeout_s
@@ -294,26 +260,19 @@ async def enroll_into_directory(
                 f"approve it with:\n  souverixctl pki approve {domain}/{node}"
             )
         if time.monotonic() + outcome.retry_after_s > deadline_s:
-            raise JoinUnavailable(
-                f"{node} is still waiting for approval; run the same command again to keep waiting"
-            )
+            raise JoinUnavailable(f"{node} is still waiting for approval; run the same command again to keep waiting")
         await asyncio.sleep(outcome.retry_after_s)
     _write_issued(directory, key, outcome)
     for pending_key_file in (KEY_FILE, TPM_KEYS_FILE):
         (directory / pending_key_file).unlink(missing_ok=True)
     expiry = outcome.certificates[0].not_valid_after_utc
     click.echo(
-        f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, valid until "
-        f"{expiry:%Y-%m-%d %H:%M} UTC"
+        f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, valid until {expiry:%Y-%m-%d %H:%M} UTC"
     )
 
 
 async def recover_in_directory(
-    directory: Path,
-    addresses: Sequence[str],
-    timeout_s: float,
-    state_dir: str = "",
-    root_fingerprint: str = "",
+    directory: Path, addresses: Sequence[str], timeout_s: float, state_dir: str = "", root_fingerprint: str = ""
 ) -> None:
     """Recovers the certificate in a directory (see `recover`). Safe to use while the agent is running.
 
@@ -330,9 +289,7 @@ async def recover_in_directory(
 
     def sign_as_agent(message: bytes) -> bytes:
         if not state_dir:
-            raise SettingsInvalid(
-                "the CA was replaced, so recovery requires the agent key; pass --state-dir DIR"
-            )
+            raise SettingsInvalid("the CA was replaced, so recovery requires the agent key; pass --state-dir DIR")
         with closing(open_read_only(Path(state_dir))) as database:
             return AgentIdentity(database, old_credentials.identity.name).sign(message)
 
@@ -340,20 +297,15 @@ async def recover_in_directory(
     old_credentials = paths.read()
     key, deadline_s = next_key(old_credentials), time.monotonic() + timeout_s
     issued_chain = await retry_until_available(
-        deadline_s,
-        lambda: recover(addresses, old_credentials, key, sign_as_agent, root_fingerprint),
+        deadline_s, lambda: recover(addresses, old_credentials, key, sign_as_agent, root_fingerprint)
     )
     write_credentials(
         paths,
         old_credentials,
-        files.Credentials(
-            key, issued_chain.certificates, issued_chain.roots, old_credentials.tpm_keys
-        ),
+        files.Credentials(key, issued_chain.certificates, issued_chain.roots, old_credentials.tpm_keys),
     )
     expiry = issued_chain.certificates[0].not_valid_after_utc
-    click.echo(
-        f"the certificate of {old_credentials.identity.principal} is valid until {expiry:%Y-%m-%d %H:%M} UTC"
-    )
+    click.echo(f"the certificate of {old_credentials.identity.principal} is valid until {expiry:%Y-%m-%d %H:%M} UTC")
 
 
 def _write_issued(directory: Path, key: TlsKey, issued_chain: IssuedChain) -> None:

@@ -117,9 +117,7 @@ NONCE_BYTES = 32
 class Link:
     """The link state machine for one node. All times are monotonic seconds."""
 
-    def __init__(
-        self, plan: DialPlan, fence: nodelink_pb2.Fence | None, heartbeat_s: float
-    ) -> None:
+    def __init__(self, plan: DialPlan, fence: nodelink_pb2.Fence | None, heartbeat_s: float) -> None:
         self.state = LinkState.DISCONNECTED
         self.rtt_s: float | None = None
         self._plan = plan
@@ -195,9 +193,7 @@ class Link:
         if now_s <= self._idle_deadline_s:
             return []
         if self.state is LinkState.CUSTODY:
-            return self.close_stream(
-                LinkTrigger.SILENCE, "the relay is not connected to its controller", now_s
-            )
+            return self.close_stream(LinkTrigger.SILENCE, "the relay is not connected to its controller", now_s)
         return self.close_stream(LinkTrigger.SILENCE, "timed out waiting for the controller", now_s)
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
@@ -224,9 +220,7 @@ class Link:
         effects: list[Effect] = []
         if kind not in UNFENCED_FRAME_KINDS:
             if not frame.HasField("fence"):
-                return self.close_stream(
-                    LinkTrigger.PROTOCOL_ERROR, "received a frame without a fencing token", now_s
-                )
+                return self.close_stream(LinkTrigger.PROTOCOL_ERROR, "received a frame without a fencing token", now_s)
             if self._fence is not None and is_stale_fence(frame.fence, self._fence):
                 detail = f"stale fencing token {format_fence(frame.fence)} (current: {format_fence(self._fence)})"
                 return self.close_stream(LinkTrigger.STALE_FENCE, detail, now_s)
@@ -280,18 +274,12 @@ class Link:
             case "report_ack":
                 sequence = frame.report_ack.sequence
                 if sequence > self._reports_sent:
-                    return (
-                        f"report {sequence} acknowledged, but only {self._reports_sent} were sent"
-                    )
+                    return f"report {sequence} acknowledged, but only {self._reports_sent} were sent"
                 self._reports_acknowledged = max(self._reports_acknowledged, sequence)
             case "want_values":
-                self._requested_chunks = deque(
-                    dict.fromkeys([*self._requested_chunks, *frame.want_values.digests])
-                )
+                self._requested_chunks = deque(dict.fromkeys([*self._requested_chunks, *frame.want_values.digests]))
                 if len(self._requested_chunks) > MAX_REQUESTED_CHUNKS:
-                    return (
-                        f"the controller requested more than {MAX_REQUESTED_CHUNKS} chunks at once"
-                    )
+                    return f"the controller requested more than {MAX_REQUESTED_CHUNKS} chunks at once"
             case "attestation_challenge":
                 nonce = frame.attestation_challenge.nonce
                 if len(nonce) != NONCE_BYTES:
@@ -338,9 +326,7 @@ class Link:
     def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:
         return Flow(nodelink_pb2.ConnectRequest, self._path, self._reassembler)
 
-    def _set_timing(
-        self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float
-    ) -> None:
+    def _set_timing(self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float) -> None:
         """Applies the controller's idle timeout and heartbeat interval, clamped to safe limits."""
         limit_s, heartbeat_s = DEFAULT_SILENCE_LIMIT_S, self._default_heartbeat_s
         if timing.HasField("silence_limit"):
@@ -393,9 +379,7 @@ class Link:
 
     def close_scheduled(self, pause_s: float, now_s: float) -> list[Effect]:
         """Closes a scheduled connection. The same address is dialled again after `pause_s` seconds."""
-        effects = self.close_stream(
-            LinkTrigger.SCHEDULED_DISCONNECT, f"next connection in {pause_s:.0f} s", now_s
-        )
+        effects = self.close_stream(LinkTrigger.SCHEDULED_DISCONNECT, f"next connection in {pause_s:.0f} s", now_s)
         self._plan.pause_until(now_s + pause_s)
         return effects
 
@@ -471,9 +455,7 @@ class Link:
             case SendLeaveRequest():
                 self._leave_request = None
 
-    def record_sent(
-        self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False
-    ) -> None:
+    def record_sent(self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False) -> None:
         """Records that a frame was sent.
 
         Args:

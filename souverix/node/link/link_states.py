@@ -65,9 +65,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
     (_HANDSHAKE, LinkTrigger.SILENCE): Transition(
         _DISCONNECTED, "no welcome message arrived within the handshake timeout"
     ),
-    (_HANDSHAKE, LinkTrigger.STALE_FENCE): Transition(
-        _DISCONNECTED, "the sender is not the current leader"
-    ),
+    (_HANDSHAKE, LinkTrigger.STALE_FENCE): Transition(_DISCONNECTED, "the sender is not the current leader"),
     (_HANDSHAKE, LinkTrigger.NOT_AUTHENTIC): Transition(
         _DISCONNECTED, "the sender failed to authenticate as the node's controller"
     ),
@@ -96,25 +94,14 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         (_CUSTODY, trigger): Transition(_DISCONNECTED, because)
         for trigger, because in (
             (LinkTrigger.STREAM_ENDED, "the stream failed or the relay closed it"),
-            (
-                LinkTrigger.SILENCE,
-                "the idle timeout expired; another address may reach the controller",
-            ),
+            (LinkTrigger.SILENCE, "the idle timeout expired; another address may reach the controller"),
             (LinkTrigger.NOT_AUTHENTIC, "the relay sent a frame that only the controller may send"),
-            (
-                LinkTrigger.GOODBYE_RECEIVED,
-                "the relay reconnected to its controller or cannot store more reports",
-            ),
-            (
-                LinkTrigger.PROTOCOL_ERROR,
-                "only a goodbye message is valid after the relay's offer to store reports",
-            ),
+            (LinkTrigger.GOODBYE_RECEIVED, "the relay reconnected to its controller or cannot store more reports"),
+            (LinkTrigger.PROTOCOL_ERROR, "only a goodbye message is valid after the relay's offer to store reports"),
             (LinkTrigger.LOCAL_ERROR, "reading the reports failed; the agent retries later"),
         )
     },
-    (_RETURNING, LinkTrigger.LOCK_RELEASED): Transition(
-        _LINKED, "the controller has applied the backlog"
-    ),
+    (_RETURNING, LinkTrigger.LOCK_RELEASED): Transition(_LINKED, "the controller has applied the backlog"),
     (_RETURNING, LinkTrigger.ISOLATED): Transition(
         _ISOLATED, "the backlog was rejected and stays on the node until an operator intervenes"
     ),
@@ -127,20 +114,12 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
             (LinkTrigger.STALE_FENCE, "the sender is no longer the leader"),
             (LinkTrigger.NOT_AUTHENTIC, "an intermediary forged, modified or withheld frames"),
             (LinkTrigger.GOODBYE_RECEIVED, "the controller sent a goodbye message"),
-            (
-                LinkTrigger.PROTOCOL_ERROR,
-                "the controller violated the protocol or disagrees on the report sequence",
-            ),
-            (
-                LinkTrigger.LOCAL_ERROR,
-                "a write to the state directory failed; the agent retries later",
-            ),
+            (LinkTrigger.PROTOCOL_ERROR, "the controller violated the protocol or disagrees on the report sequence"),
+            (LinkTrigger.LOCAL_ERROR, "a write to the state directory failed; the agent retries later"),
         )
     },
     **{
-        (state, LinkTrigger.STOP_REQUESTED): Transition(
-            _CLOSING, "the agent sends a goodbye message before stopping"
-        )
+        (state, LinkTrigger.STOP_REQUESTED): Transition(_CLOSING, "the agent sends a goodbye message before stopping")
         for state in (_RETURNING, _LINKED, _ISOLATED)
     },
     **{
@@ -150,13 +129,9 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         for state in (_LINKED, _ISOLATED)
     },
     (_CLOSING, LinkTrigger.GOODBYE_SENT): Transition(_STOPPED, "the goodbye message was sent"),
-    (_CLOSING, LinkTrigger.STREAM_ENDED): Transition(
-        _STOPPED, "the stream closed before the goodbye message was sent"
-    ),
+    (_CLOSING, LinkTrigger.STREAM_ENDED): Transition(_STOPPED, "the stream closed before the goodbye message was sent"),
     (_CLOSING, LinkTrigger.SILENCE): Transition(_STOPPED, "sending the goodbye message timed out"),
-    (_CLOSING, LinkTrigger.LOCAL_ERROR): Transition(
-        _STOPPED, "a local error does not prevent shutdown"
-    ),
+    (_CLOSING, LinkTrigger.LOCAL_ERROR): Transition(_STOPPED, "a local error does not prevent shutdown"),
 }
 """The transition table. A trigger with no entry for the current state is ignored."""
 
@@ -190,8 +165,7 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
         "leave_answer",
         None,
     },
-    _ISOLATED: _COMMON_FRAMES
-    | {"command", "cancel", "attestation_challenge", "leave_answer", None},
+    _ISOLATED: _COMMON_FRAMES | {"command", "cancel", "attestation_challenge", "leave_answer", None},
 }
 """Frame kinds allowed in each state, in addition to goodbye. None stands for a kind unknown to this version.
 

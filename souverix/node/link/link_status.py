@@ -41,9 +41,7 @@ class LinkWatch:
         """Returns the current link status."""
         link, last_close = self._link, self._last_close
         if link.state is LinkState.ISOLATED:
-            return LinkStatus(
-                False, f"connected to {link.address}, but the controller has isolated this node"
-            )
+            return LinkStatus(False, f"connected to {link.address}, but the controller has isolated this node")
         if link.state in ESTABLISHED_STATES:
             return LinkStatus(True, f"connected to {link.address}")
         cause = f"{link.address} has not responded yet"

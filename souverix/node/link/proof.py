@@ -47,14 +47,10 @@ async def build_proof(
     else:
         key = secrets_key()
     if credentials is None:
-        proof = nodelink_pb2.AgentProof(
-            encryption_key=EncryptionKey(public_key=key) if key else None
-        )
+        proof = nodelink_pb2.AgentProof(encryption_key=EncryptionKey(public_key=key) if key else None)
     else:
         try:
-            proof = await run_with_key(
-                credentials, lambda: _sign_with_certificate(credentials, node, key_binding, key)
-            )
+            proof = await run_with_key(credentials, lambda: _sign_with_certificate(credentials, node, key_binding, key))
         except TpmError as error:
             raise StateUnavailable(str(error)) from error
         message += proof_attachments(proof)

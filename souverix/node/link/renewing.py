@@ -23,13 +23,7 @@ from cryptography import x509
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.dial.dialer import Connection, Dialer
 from souverix.join.errors import JoinRejected, JoinUnavailable
-from souverix.join.listener import (
-    CALL_TIMEOUT_S,
-    OPTIONS,
-    IssuedChain,
-    format_rpc_error,
-    verify_issued_certificate,
-)
+from souverix.join.listener import CALL_TIMEOUT_S, OPTIONS, IssuedChain, format_rpc_error, verify_issued_certificate
 from souverix.node.clock import wait_for_any
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import Sign, build_signed_request, find_own_controller, recover
@@ -108,9 +102,7 @@ class Renewer:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
             if connect_failing.is_set() and self.enrollment:
                 try:
-                    controller = await find_own_controller(
-                        self.enrollment, self.certificate.current()
-                    )
+                    controller = await find_own_controller(self.enrollment, self.certificate.current())
                 except JoinUnavailable:
                     continue  # The failed connection attempts already log this.
                 except JoinRejected as error:
@@ -125,8 +117,7 @@ class Renewer:
     async def _renew_when_due(self, stop: asyncio.Event) -> None:
         if not self.certificate.is_replaceable:
             self._log.warning(
-                "renewal_failed",
-                cause="automatic renewal requires the certificate and key to be in the same file",
+                "renewal_failed", cause="automatic renewal requires the certificate and key to be in the same file"
             )
             return
         backoff_s, jitter = INITIAL_PAUSE_S, self.random_source() * RENEWAL_JITTER
@@ -157,16 +148,11 @@ class Renewer:
             return pause_s
         leaf, now = self.certificate.current().leaf, datetime.now(UTC)
         is_due = (compute_renewal_time(leaf) - now).total_seconds() < pause_s
-        if (
-            is_due
-            and now >= compute_renewal_time(leaf, EARLIEST_RENEWAL_FRACTION)
-            and await self.renew()
-        ):
+        if is_due and now >= compute_renewal_time(leaf, EARLIEST_RENEWAL_FRACTION) and await self.renew():
             leaf = self.certificate.current().leaf
         due_time = compute_renewal_time(leaf)
         start_time = min(
-            max(datetime.now(UTC), issue_time(leaf)),
-            compute_renewal_time(leaf, EARLIEST_RENEWAL_FRACTION),
+            max(datetime.now(UTC), issue_time(leaf)), compute_renewal_time(leaf, EARLIEST_RENEWAL_FRACTION)
         )
         return min(pause_s, (due_time - start_time).total_seconds())
 
@@ -175,16 +161,13 @@ class Renewer:
         old_credentials = self.certificate.current()
         key = next_key(old_credentials)
         addresses, request_certificate = self.addresses, self._request_renewal
-        is_rejected = (
-            self.certificate.is_outdated.is_set() and self.certificate.is_connect_failing.is_set()
-        )
+        is_rejected = self.certificate.is_outdated.is_set() and self.certificate.is_connect_failing.is_set()
         if _is_outside_validity(old_credentials.leaf) or (is_rejected and self.enrollment):
             addresses, request_certificate = self.enrollment, self._recover
             if not addresses:
                 self._log.error(
                     "certificate_invalid",
-                    cause="automatic recovery requires --enrollment HOST:PORT; set it or run "
-                    "`souverix-node recover`",
+                    cause="automatic recovery requires --enrollment HOST:PORT; set it or run `souverix-node recover`",
                 )
                 return False
         try:
@@ -199,18 +182,14 @@ class Renewer:
             return True
         try:
             self.certificate.replace(
-                Credentials(
-                    key, issued_chain.certificates, issued_chain.roots, old_credentials.tpm_keys
-                )
+                Credentials(key, issued_chain.certificates, issued_chain.roots, old_credentials.tpm_keys)
             )
         except TrustError as error:
             self._log.error("renewal_failed", cause=error)
             return False
         return True
 
-    async def _recover(
-        self, addresses: Sequence[str], old_credentials: Credentials, key: TlsKey
-    ) -> IssuedChain:
+    async def _recover(self, addresses: Sequence[str], old_credentials: Credentials, key: TlsKey) -> IssuedChain:
         return await recover(addresses, old_credentials, key, self.sign_as_agent)
 
     async def _request_renewal(
@@ -227,19 +206,12 @@ class Renewer:
 
         try:
             async with Dialer(OPTIONS) as dialer:
-                response = await dialer.call_with_failover(
-                    addresses, self.to_server(), send_request
-                )
+                response = await dialer.call_with_failover(addresses, self.to_server(), send_request)
         except grpc.aio.AioRpcError as error:
             raise JoinUnavailable(format_rpc_error(error)) from error
         identity = old_credentials.identity
         return verify_issued_certificate(
-            response.issued,
-            old_credentials.roots,
-            key,
-            (identity.kind,),
-            old_credentials.path,
-            identity.name,
+            response.issued, old_credentials.roots, key, (identity.kind,), old_credentials.path, identity.name
         )
 
 

@@ -31,11 +31,7 @@ class Replay:
     """One replay of the reports currently in the backlog, up to the controller's limits."""
 
     def __init__(
-        self,
-        backlog: Backlog,
-        identity: AgentIdentity,
-        token: bytes | None,
-        turn: nodelink_pb2.ReplayTurn,
+        self, backlog: Backlog, identity: AgentIdentity, token: bytes | None, turn: nodelink_pb2.ReplayTurn
     ) -> None:
         """Starts a replay. `token` is the session token, or None if the reports are sent to a relay for storage.
 
@@ -64,9 +60,7 @@ class Replay:
         StateUnavailable.
         """
         turn = nodelink_pb2.ReplayTurn(
-            first_sequence=backlog.acknowledged + 1,
-            max_reports=MAX_CUSTODY_REPORTS,
-            max_bytes=CHUNK_BYTES,
+            first_sequence=backlog.acknowledged + 1, max_reports=MAX_CUSTODY_REPORTS, max_bytes=CHUNK_BYTES
         )
         return cls(backlog, identity, None, turn)
 
@@ -76,9 +70,7 @@ class Replay:
         The last chunk is signed. A batch for a relay's store is always a single chunk. Raises StateUnavailable.
         """
         remaining_bytes = min(max_bytes, CHUNK_BYTES)
-        chunk = nodelink_pb2.ReplayChunk(
-            number=self._chunk_number, first_sequence=self._last_sequence + 1
-        )
+        chunk = nodelink_pb2.ReplayChunk(number=self._chunk_number, first_sequence=self._last_sequence + 1)
         while len(chunk.reports) < MAX_REPORTS_PER_CHUNK and not self._is_full():
             report_bytes = self._next_report(remaining_bytes if chunk.reports else math.inf)
             if report_bytes is None:
@@ -114,13 +106,9 @@ class Replay:
         if self._last_sequence == turn.staged_sequence and self._chain_hash == turn.staged_hash:
             self._chunk_number = turn.next_chunk
         else:
-            (
-                self._remaining_reports,
-                self._sent_reports,
-                self._sent_bytes,
-                self._last_sequence,
-                self._chain_hash,
-            ) = initial_state
+            (self._remaining_reports, self._sent_reports, self._sent_bytes, self._last_sequence, self._chain_hash) = (
+                initial_state
+            )
 
     def _is_full(self) -> bool:
         limits = self._turn

@@ -30,9 +30,7 @@ _CREDENTIALS = struct.Struct("iII")
 
 
 @contextlib.asynccontextmanager
-async def serve_status(
-    state_dir: Path, status: Callable[[], LinkStatus], key_file: Path | None
-) -> AsyncIterator[None]:
+async def serve_status(state_dir: Path, status: Callable[[], LinkStatus], key_file: Path | None) -> AsyncIterator[None]:
     """Serves status queries for the duration of the block. Does nothing if the socket name is already in use."""
 
     def respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -48,9 +46,7 @@ async def serve_status(
 
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
-            stack.callback(
-                (await asyncio.start_unix_server(respond, _socket_name(state_dir))).close
-            )
+            stack.callback((await asyncio.start_unix_server(respond, _socket_name(state_dir))).close)
         yield
 
 
@@ -82,7 +78,5 @@ def _socket_name(state_dir: Path) -> str:
 
 
 def _get_peer_uid(connection: Any) -> int:
-    packed_credentials = connection.getsockopt(
-        socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
-    )
+    packed_credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(packed_credentials)[1])

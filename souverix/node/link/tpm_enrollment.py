@@ -107,14 +107,10 @@ class TpmEnrollment:
         files.write_file(self.pending_file, keys.to_pem(), private=True)
         return keys
 
-    async def _prove(
-        self, keys: NodeKeys, controller: VerifiedController, stub: Any
-    ) -> IssuedChain | PendingApproval:
+    async def _prove(self, keys: NodeKeys, controller: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
         """Proves to the controller that the keys reside in this TPM, and requests a certificate for them."""
         old_credentials = None if isinstance(self.trust, PinnedRoots) else self.trust
-        file_credentials = (
-            old_credentials if old_credentials and not old_credentials.tpm_keys else None
-        )
+        file_credentials = old_credentials if old_credentials and not old_credentials.tpm_keys else None
         node = old_credentials.identity.name if old_credentials else self.settings.node
         endorsement_keys = await self._run_on_tpm(self.tpm.endorsement_keys)
         intermediates = await self._run_on_tpm(self.tpm.read_intermediate_certificates)
@@ -137,25 +133,15 @@ class TpmEnrollment:
 
         def answer_challenge() -> join_pb2.EnrollByTpmRequest:
             request = join_pb2.EnrollByTpmRequest(claim=claim, nonce=challenge.nonce)
-            for endorsement_key, credential in zip(
-                endorsement_keys, challenge.credentials, strict=False
-            ):
+            for endorsement_key, credential in zip(endorsement_keys, challenge.credentials, strict=False):
                 request.activated.append(
                     self.tpm.activate(
-                        endorsement_key,
-                        keys.attestation.wrapped,
-                        credential.blob,
-                        credential.encrypted_seed,
+                        endorsement_key, keys.attestation.wrapped, credential.blob, credential.encrypted_seed
                     )
                 )
             digest = tpm_claim_digest(challenge.nonce, claim)
-            for key, proof in (
-                (keys.tls, request.tls_certification),
-                (keys.secrets, request.secrets_certification),
-            ):
-                proof.attest, proof.signature = self.tpm.certify(
-                    key.wrapped, keys.attestation.wrapped, digest
-                )
+            for key, proof in ((keys.tls, request.tls_certification), (keys.secrets, request.secrets_certification)):
+                proof.attest, proof.signature = self.tpm.certify(key.wrapped, keys.attestation.wrapped, digest)
             return request
 
         request = await self._run_on_tpm(answer_challenge)
@@ -226,9 +212,7 @@ async def enroll_by_tpm(
     """
     old_credentials = None if isinstance(trust, PinnedRoots) else trust
     if settings.listen or (old_credentials and old_credentials.identity.kind is not Kind.NODE):
-        raise SettingsInvalid(
-            "--tpm is not supported for relays, because a relay's TLS listener requires a key file"
-        )
+        raise SettingsInvalid("--tpm is not supported for relays, because a relay's TLS listener requires a key file")
     agent_key = read_agent_key(Path(settings.state_dir)) if settings.state_dir else None
     enrollment = TpmEnrollment(
         tpm=get_shared_tpm(device),
@@ -266,14 +250,11 @@ async def enroll_by_tpm(
 async def _wait_for_approval(enrollment: TpmEnrollment, deadline_s: float) -> files.Credentials:
     last_message = ""
     while isinstance(
-        outcome := await retry_until_available(deadline_s, enrollment.request_certificate),
-        PendingApproval,
+        outcome := await retry_until_available(deadline_s, enrollment.request_certificate), PendingApproval
     ):
         if outcome.message != last_message:
             click.echo(last_message := outcome.message)
         if time.monotonic() + outcome.retry_after_s > deadline_s:
-            raise JoinUnavailable(
-                "the TPM is still waiting for approval; run the same command again to keep waiting"
-            )
+            raise JoinUnavailable("the TPM is still waiting for approval; run the same command again to keep waiting")
         await asyncio.sleep(outcome.retry_after_s)
     return outcome

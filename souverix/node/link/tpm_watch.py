@@ -60,9 +60,7 @@ class TpmWatch:
                     self.on_rejected()
             await asyncio.sleep(POLL_S if is_done else pause_s)
             pause_s = POLL_S if is_done else min(2 * pause_s, MAX_PAUSE_S)
-        self._log.info(
-            "agent_restarting", cause="reclaiming memory leaked by closed TPM-backed connections"
-        )
+        self._log.info("agent_restarting", cause="reclaiming memory leaked by closed TPM-backed connections")
         self.restart()
 
     async def _has_lost_keys(self) -> bool:
@@ -80,16 +78,10 @@ class TpmWatch:
     async def _enroll(self) -> bool:
         """Makes one enrollment attempt. Returns False if approval is still pending."""
         # Imported lazily to save memory in agents without a TPM.
-        from souverix.node.link.tpm_enrollment import (
-            TpmEnrollment,
-            lock_enrollment,
-            read_pending_keys,
-        )
+        from souverix.node.link.tpm_enrollment import TpmEnrollment, lock_enrollment, read_pending_keys
 
         if not self.enrollment:
-            raise JoinUnavailable(
-                "no enrollment listener is configured; set --enrollment HOST:PORT"
-            )
+            raise JoinUnavailable("no enrollment listener is configured; set --enrollment HOST:PORT")
         old_credentials = self.certificate.current()
         with lock_enrollment(self._pending_file.parent):
             keys = read_pending_keys(self._pending_file) or old_credentials.tpm_keys

@@ -60,15 +60,11 @@ class LossEstimator:
                 previous_counts = SegmentCounts()  # A new connection has reused the same ports.
             self._total_counts = SegmentCounts(
                 self._total_counts.sent + current_counts.sent - previous_counts.sent,
-                self._total_counts.retransmitted
-                + current_counts.retransmitted
-                - previous_counts.retransmitted,
+                self._total_counts.retransmitted + current_counts.retransmitted - previous_counts.retransmitted,
             )
         self._previous_counts = connections
         if self._total_counts.sent >= MIN_SAMPLE_SEGMENTS:
-            self.percent = round(
-                100 * self._total_counts.retransmitted / self._total_counts.sent, 1
-            )
+            self.percent = round(100 * self._total_counts.retransmitted / self._total_counts.sent, 1)
             self._total_counts = SegmentCounts()
 
 
@@ -76,11 +72,7 @@ class Uplink:
     """The uplink to the configured controllers, or to `controllers`, a list that the caller may update in place."""
 
     def __init__(
-        self,
-        settings: Settings,
-        state_dir: Path,
-        tls: Callable[[], ClientTls | None],
-        controllers: Sequence[str] = (),
+        self, settings: Settings, state_dir: Path, tls: Callable[[], ClientTls | None], controllers: Sequence[str] = ()
     ) -> None:
         self._controllers = controllers or settings.controllers
         self._preferred_address = ""
@@ -115,17 +107,13 @@ class Uplink:
         if self._kbps:
             state.link_quality.bandwidth_kbps = self._kbps
 
-    async def _find_delta(
-        self, digest: str, base_digests: Sequence[str]
-    ) -> payload_pb2.Delta | None:
+    async def _find_delta(self, digest: str, base_digests: Sequence[str]) -> payload_pb2.Delta | None:
         return await find_delta(self._addresses(), self._tls, digest, base_digests)
 
     def _addresses(self) -> list[str]:
         return sorted(self._controllers, key=lambda address: address != self._preferred_address)
 
-    async def _fetch(
-        self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS
-    ) -> PayloadChunks:
+    async def _fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> PayloadChunks:
         """Yields a payload's chunks, and measures the throughput unless the download is rate-limited."""
         start_s, size_bytes = 0.0, 0
         chunks = download(self._addresses(), self._tls, digest, offset, limits)
@@ -135,9 +123,7 @@ class Uplink:
                 size_bytes += len(chunk.data)
                 yield chunk
         if size_bytes >= MIN_SAMPLE_BYTES and not limits.max_kib_per_s:
-            elapsed_s = max(
-                time.monotonic() - start_s, 0.001
-            )  # A coarse clock may not have ticked.
+            elapsed_s = max(time.monotonic() - start_s, 0.001)  # A coarse clock may not have ticked.
             self._kbps = max(1, round(size_bytes * 8 / 1000 / elapsed_s))
 
 
@@ -158,10 +144,6 @@ def read_tcp_counters(addresses: Sequence[str]) -> CountsByConnection:
                     info = file.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
                     peer = file.getpeername()
                     if peer[1] in ports and len(info) == TCP_INFO_BYTES:
-                        retransmitted_segments, sent_segments = struct.unpack_from(
-                            "=100xI52xI", info
-                        )
-                        counters[file.getsockname(), peer] = SegmentCounts(
-                            sent_segments, retransmitted_segments
-                        )
+                        retransmitted_segments, sent_segments = struct.unpack_from("=100xI52xI", info)
+                        counters[file.getsockname(), peer] = SegmentCounts(sent_segments, retransmitted_segments)
     return counters

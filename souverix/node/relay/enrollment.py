@@ -119,9 +119,7 @@ class EnrollmentTunnel:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._connections) >= MAX_OPEN_CONNECTIONS:
-            oldest_task = next(
-                task for task, is_proxied in self._connections.items() if not is_proxied
-            )
+            oldest_task = next(task for task, is_proxied in self._connections.items() if not is_proxied)
             del self._connections[oldest_task]
             oldest_task.cancel()
         host = (writer.get_extra_info("peername") or ("",))[0]
@@ -130,9 +128,7 @@ class EnrollmentTunnel:
         task.add_done_callback(lambda _: self._connections.pop(task, None))
         task.add_done_callback(lambda _: writer.close())
 
-    async def _serve(
-        self, host: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _serve(self, host: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):  # Includes TimeoutError.
             async with asyncio.timeout(MAX_AGE_S):
                 hello = bytearray(await reader.read(MAX_HELLO_BYTES))
@@ -142,9 +138,7 @@ class EnrollmentTunnel:
                     if await first_done(_read_until_closed(reader, hello), slot_granted.wait()):
                         await self._proxy(hello, reader, writer)
 
-    async def _proxy(
-        self, hello: bytearray, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _proxy(self, hello: bytearray, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Copies bytes between the client and the leader until either side closes. Raises `OSError`."""
         if task := asyncio.current_task():
             self._connections[task] = True
@@ -152,9 +146,7 @@ class EnrollmentTunnel:
         if route is None:
             return
         try:
-            upstream_reader, upstream_writer = await asyncio.open_connection(
-                sock=await open_socket(route)
-            )
+            upstream_reader, upstream_writer = await asyncio.open_connection(sock=await open_socket(route))
         except OSError as error:
             self._leader_until_s = -math.inf
             self._log.warning("enrollment_not_forwarded", cause=f"{route}: {error}")
@@ -179,18 +171,12 @@ class EnrollmentTunnel:
                 tls = self._tls()
                 try:
                     async with Dialer(OPTIONS) as dialer:
-                        anonymous_tls = ClientTls(
-                            tls.roots_pem, tls.server_name, verifier=tls.verifier
-                        )
-                        self._leader_route = await dialer.call_with_failover(
-                            self._listeners, anonymous_tls, probe
-                        )
+                        anonymous_tls = ClientTls(tls.roots_pem, tls.server_name, verifier=tls.verifier)
+                        self._leader_route = await dialer.call_with_failover(self._listeners, anonymous_tls, probe)
                 except grpc.aio.AioRpcError as error:
                     self._leader_route = None
                     self._log.warning("enrollment_not_forwarded", cause=format_rpc_error(error))
-                self._leader_until_s = time.monotonic() + (
-                    LEADER_TTL_S if self._leader_route else RETRY_S
-                )
+                self._leader_until_s = time.monotonic() + (LEADER_TTL_S if self._leader_route else RETRY_S)
             return self._leader_route
 
 

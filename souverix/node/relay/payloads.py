@@ -25,11 +25,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
     """Serves payload downloads and delta lookups to a relay's agents. Only controllers implement the other RPCs."""
 
     def __init__(
-        self,
-        directory: Path,
-        source: Source,
-        find_delta: FindDelta,
-        certificate: AgentCertificate | None,
+        self, directory: Path, source: Source, find_delta: FindDelta, certificate: AgentCertificate | None
     ) -> None:
         self._certificate = certificate
         self._payloads = DeltaPayloads(PayloadStore(directory, MAX_CACHE_BYTES), source, find_delta)

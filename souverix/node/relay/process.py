@@ -34,13 +34,7 @@ from souverix.node.relay.tunnels import RelayTunnels
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
-from souverix.node.telemetry import (
-    BUFFERED_BYTES,
-    BUFFERED_REPORTS,
-    RELAY_SERVICE_NAME,
-    RELAYED_NODES,
-    start_telemetry,
-)
+from souverix.node.telemetry import BUFFERED_BYTES, BUFFERED_REPORTS, RELAY_SERVICE_NAME, RELAYED_NODES, start_telemetry
 from souverix.node.version import AGENT_VERSION
 from souverix.payloads.link_limits import NO_LIMITS
 from souverix.settings.addresses import NOT_BOUND
@@ -72,9 +66,7 @@ async def run_relay(settings: Settings) -> None:
             return
         try:
             store = RelayStore(database, settings.node)
-            telemetry = start_telemetry(
-                settings.telemetry, settings.node, state.path, RELAY_SERVICE_NAME
-            )
+            telemetry = start_telemetry(settings.telemetry, settings.node, state.path, RELAY_SERVICE_NAME)
             await _run_services(settings, state, store, telemetry, stop)
         finally:
             database.close()
@@ -84,11 +76,7 @@ async def run_relay(settings: Settings) -> None:
 
 
 async def _run_services(
-    settings: Settings,
-    state: StateDir,
-    store: RelayStore,
-    telemetry: Telemetry,
-    stop: StopEvent,
+    settings: Settings, state: StateDir, store: RelayStore, telemetry: Telemetry, stop: StopEvent
 ) -> None:
     node, address_book, certificate = settings.node, AddressBook(settings), None
     controllers = address_book.controllers
@@ -96,12 +84,7 @@ async def _run_services(
     if settings.tls is not None:
         certificate = load_agent_certificate(settings.tls, node, (Kind.RELAY,))
     relay = RelayServer(node, plan, store, Clock(), certificate)
-    uplink = Uplink(
-        settings,
-        state.path,
-        certificate.controller_tls if certificate else lambda: None,
-        controllers,
-    )
+    uplink = Uplink(settings, state.path, certificate.controller_tls if certificate else lambda: None, controllers)
     payloads = RelayPayloads(state.path / "payloads", uplink.fetch, uplink.find_delta, certificate)
 
     def count_nodes() -> int:
@@ -151,9 +134,7 @@ async def _run_services(
             if certificate is not None:
                 get_tls, enrollment = certificate.controller_tls, address_book.enrollment
                 sign = AgentIdentity(state.database, node).sign
-                renewer = Renewer(
-                    certificate, get_tls, controllers, enrollment, RANDOM_SOURCE, sign_as_agent=sign
-                )
+                renewer = Renewer(certificate, get_tls, controllers, enrollment, RANDOM_SOURCE, sign_as_agent=sign)
                 tasks.create_task(renewer.run(stop))
     finally:
         await payloads.stop()
@@ -173,10 +154,7 @@ def _enrollment_proxy(
 
 
 def _create_server(
-    relay: RelayServer,
-    payloads: RelayPayloads,
-    address: str,
-    certificate: AgentCertificate | None,
+    relay: RelayServer, payloads: RelayPayloads, address: str, certificate: AgentCertificate | None
 ) -> grpc.aio.Server:
     """Creates the gRPC server for the relay's agents. Raises AddressUnavailable if the address cannot be bound."""
     allow_connections(MAX_AGENTS)

@@ -20,13 +20,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from souverix.agent.v1 import (
-    nodelink_pb2,
-    nodelink_pb2_grpc,
-    relay_pb2,
-    renewal_pb2,
-    renewal_pb2_grpc,
-)
+from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc, relay_pb2, renewal_pb2, renewal_pb2_grpc
 from souverix.dial.status import STATUS_DETAILS_KEY
 from souverix.join.listener import CALL_TIMEOUT_S
 from souverix.node.clock import Clock, duration, wait_for_any
@@ -85,16 +79,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     """Serves NodeLinkService to a relay's agents, and owns the upstream stream to the controller."""
 
     def __init__(
-        self,
-        relay: str,
-        plan: DialPlan,
-        store: RelayStore,
-        clock: Clock,
-        certificate: AgentCertificate | None,
+        self, relay: str, plan: DialPlan, store: RelayStore, clock: Clock, certificate: AgentCertificate | None
     ) -> None:
-        self.upstream = Upstream(
-            relay, store.source, plan, clock, self._on_session_change, certificate
-        )
+        self.upstream = Upstream(relay, store.source, plan, clock, self._on_session_change, certificate)
         self._certificate = certificate
         self._store = store
         self._clock = clock
@@ -160,9 +147,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         except RelaySessionFull as error:
             yield _build_goodbye(str(error))
             return
-        forward_task = spawn(
-            self._forward(session, index, stream, requests), on_failure=lambda _: stream.close()
-        )
+        forward_task = spawn(self._forward(session, index, stream, requests), on_failure=lambda _: stream.close())
         is_welcomed, key = False, (hello.hello.node, hello.hello.source)
         try:
             async for frame in stream.frames():
@@ -178,11 +163,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 session.close(index)
 
     async def _forward(
-        self,
-        session: RelaySession,
-        index: int,
-        stream: AgentStream,
-        requests: AsyncIterator[Request],
+        self, session: RelaySession, index: int, stream: AgentStream, requests: AsyncIterator[Request]
     ) -> None:
         async for request in requests:
             if not request.HasField("heartbeat") or request.heartbeat.nonce:
@@ -212,10 +193,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         await first_done(self._receive_batches(hello, requests, key_hash), reconnect_event.wait())
         full_message = "the relay cannot store more reports for this node"
         yield _build_goodbye(
-            "the relay has reconnected to its controller"
-            if reconnect_event.is_set()
-            else full_message,
-            retry_after_s=0,
+            "the relay has reconnected to its controller" if reconnect_event.is_set() else full_message, retry_after_s=0
         )
 
     def _next_retry_delay_s(self) -> float:
@@ -239,9 +217,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             return False
         if welcome is None or self._store.is_full or not 0 < hello.oldest_report < MAX_SEQUENCE:
             return False
-        return welcome.source == hello.source and is_same_fence(
-            welcome.frame.fence, hello.highest_fence
-        )
+        return welcome.source == hello.source and is_same_fence(welcome.frame.fence, hello.highest_fence)
 
     async def _receive_batches(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], key_hash: bytes
@@ -258,9 +234,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             while len(self._unwritten_batches) >= MAX_UNWRITTEN_BATCHES:
                 self._batches_written.clear()
                 await self._batches_written.wait()
-            self._unwritten_batches.append(
-                StoredBatch(hello.node, hello.source, self._clock.wall_us(), batch)
-            )
+            self._unwritten_batches.append(StoredBatch(hello.node, hello.source, self._clock.wall_us(), batch))
 
     def flush(self) -> None:
         """Writes pending report batches and handshake records to disk.
@@ -317,9 +291,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         """Deletes a buffered batch once the controller has acknowledged receiving the same reports from the node
         itself.
         """
-        sequence = min(
-            frame.report_ack.sequence or frame.welcome.reports_acknowledged, MAX_SEQUENCE
-        )
+        sequence = min(frame.report_ack.sequence or frame.welcome.reports_acknowledged, MAX_SEQUENCE)
         if sequence:
             with suppress(StateUnavailable):  # The batch is retried in the next session.
                 self._store.acknowledge(*key, sequence)
@@ -355,9 +327,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if ack.problem:
             self._log.warning("stored_batch_rejected", agent=node, cause=ack.problem)
         else:
-            self._log.info(
-                "stored_batch_forwarded", agent=node, reports=len(batch.reports), up_to=ack.sequence
-            )
+            self._log.info("stored_batch_forwarded", agent=node, reports=len(batch.reports), up_to=ack.sequence)
 
 
 class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
@@ -376,13 +346,9 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
     ) -> renewal_pb2.RenewCertificateResponse:
         """Forwards an agent's renewal request and returns the controller's response."""
         client_certificates = context.auth_context().get("x509_pem_cert")
-        if (
-            not client_certificates
-            or ssl.PEM_cert_to_DER_cert(client_certificates[0].decode()) != request.certificate
-        ):
+        if not client_certificates or ssl.PEM_cert_to_DER_cert(client_certificates[0].decode()) != request.certificate:
             await context.abort(
-                grpc.StatusCode.PERMISSION_DENIED,
-                "an agent may renew only the certificate that it connected with",
+                grpc.StatusCode.PERMISSION_DENIED, "an agent may renew only the certificate that it connected with"
             )
         channel = self._upstream.channel
         if channel is None or self._in_flight >= MAX_CONCURRENT_RENEWALS:
@@ -398,9 +364,7 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
                 request, timeout=CALL_TIMEOUT_S
             )
         except grpc.aio.AioRpcError as error:
-            details = (
-                pair for pair in error.trailing_metadata() or () if pair[0] == STATUS_DETAILS_KEY
-            )
+            details = (pair for pair in error.trailing_metadata() or () if pair[0] == STATUS_DETAILS_KEY)
             context.set_trailing_metadata(tuple(details))
             await context.abort(error.code(), error.details() or "")
             raise
@@ -419,9 +383,7 @@ def _build_goodbye(
     return Response(goodbye=goodbye)
 
 
-def build_who_am_i_handler(
-    upstream: Upstream, certificate: AgentCertificate | None
-) -> grpc.GenericRpcHandler:
+def build_who_am_i_handler(upstream: Upstream, certificate: AgentCertificate | None) -> grpc.GenericRpcHandler:
     """Returns the handler for WhoAmI, the only AccessService method that a relay implements."""
 
     async def who_am_i(_: bytes, context: Any) -> access_pb2.WhoAmIResponse:

@@ -59,8 +59,7 @@ MAX_WAITING_FRAMES = 256
 """Maximum number of frames queued for a slow agent. At the limit its stream is closed; they are resent on reconnect."""
 
 UPSTREAM_LOST = nodelink_pb2.LinkGoodbye(
-    reason=nodelink_pb2.LINK_END_UNSPECIFIED,
-    message="the relay lost its connection to the controller",
+    reason=nodelink_pb2.LINK_END_UNSPECIFIED, message="the relay lost its connection to the controller"
 )
 
 
@@ -158,9 +157,7 @@ class RelaySession:
         self._flow.start(welcome.resumption.held)
         self.max_nodes = welcome.max_nodes
         self.silence_limit_s = to_seconds(welcome.silence_limit)
-        self.heartbeat_s = min(
-            to_seconds(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_FRACTION
-        )
+        self.heartbeat_s = min(to_seconds(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_FRACTION)
         self.last_receive_s = now_s
         self._streams: dict[int, AgentStream | None] = {}
         self._free_indices: list[int] = []
@@ -202,9 +199,7 @@ class RelaySession:
             index = self._next_index
             self._next_index += 1
         else:
-            raise RelaySessionFull(
-                f"the relay has reached its controller's limit of {self.max_nodes} nodes"
-            )
+            raise RelaySessionFull(f"the relay has reached its controller's limit of {self.max_nodes} nodes")
         self._streams[index] = stream
         self.send(index, hello)
         return index
@@ -280,9 +275,7 @@ class RelaySession:
         stream = self._streams.get(index)
         if stream is not None and stream.is_answered:
             return True
-        return not (
-            index in self._frames or (self._flow.is_sending and index in self._last_indices)
-        )
+        return not (index in self._frames or (self._flow.is_sending and index in self._last_indices))
 
     def _build_heartbeat_batch(self, indices: list[int], now_s: float) -> relay_pb2.HeartbeatBatch:
         self._batch_number += 1
@@ -292,9 +285,7 @@ class RelaySession:
         unused_since_s = max(self._batching_until_s, now_s - HEARTBEAT_BURST * pause_s)
         self._batching_until_s = unused_since_s + pause_s
         heartbeats = [self._heartbeats.pop(index) for index in indices]
-        batch = relay_pb2.HeartbeatBatch(
-            number=self._batch_number, nodes=indices, relay_rtt_us=_microseconds(rtt_s)
-        )
+        batch = relay_pb2.HeartbeatBatch(number=self._batch_number, nodes=indices, relay_rtt_us=_microseconds(rtt_s))
         rtts_us = [_rtt_us(heartbeat) for heartbeat in heartbeats]
         if any(rtts_us):
             batch.rtts_us.extend(rtts_us)
@@ -345,9 +336,7 @@ class RelaySession:
     def _send_keepalives(self, now_s: float) -> None:
         """Sends keepalives to agents whose heartbeat acks are delayed while controller data is still arriving."""
         late_s = now_s - LATE_S - (self._flow.path.min_round_trip_s or 0.0)
-        late_batches = takewhile(
-            lambda batch: batch.sent_s < late_s, self._unanswered_heartbeats.values()
-        )
+        late_batches = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered_heartbeats.values())
         for stream in {stream for batch in late_batches for stream, _ in batch.pings}:
             self._keepalive_at_s = now_s + KEEPALIVE_S
             stream.deliver_heartbeat_ack(0)

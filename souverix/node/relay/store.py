@@ -68,9 +68,7 @@ class StoredWelcome:
 class RelayStore:
     """A relay's persistent store. Every method raises StateUnavailable on a disk error."""
 
-    def __init__(
-        self, database: Database, relay: str, max_stored_bytes: int = MAX_BUFFERED_BYTES
-    ) -> None:
+    def __init__(self, database: Database, relay: str, max_stored_bytes: int = MAX_BUFFERED_BYTES) -> None:
         self._database = database
         self._max_stored_bytes = max_stored_bytes
         row = database.row("SELECT relay, source FROM relay")
@@ -79,8 +77,7 @@ class RelayStore:
             database.write("INSERT INTO relay VALUES (?, ?)", relay, self.source)
         elif row["relay"] != relay:
             raise StateDirUnusable(
-                f"the state directory belongs to relay {row['relay']}, not to {relay}; use a "
-                "different --state-dir"
+                f"the state directory belongs to relay {row['relay']}, not to {relay}; use a different --state-dir"
             )
         else:
             self.source = row["source"]
@@ -111,8 +108,7 @@ class RelayStore:
             excess_count = self._database.query_int("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
             if excess_count > 0:
                 self._database.write(
-                    "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)",
-                    excess_count,
+                    "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)", excess_count
                 )
 
     def get_welcome(self, node: str) -> StoredWelcome | None:
@@ -155,16 +151,12 @@ class RelayStore:
 
     def get_batch(self, node: str, source: str) -> nodelink_pb2.ReplayChunk | None:
         """Returns an agent's stored batch, or None."""
-        row = self._database.row(
-            "SELECT batch FROM kept WHERE node = ? AND source = ?", node, source
-        )
+        row = self._database.row("SELECT batch FROM kept WHERE node = ? AND source = ?", node, source)
         return None if row is None else nodelink_pb2.ReplayChunk.FromString(row["batch"])
 
     def acknowledge(self, node: str, source: str, sequence: int) -> None:
         """Deletes an agent's batch if the acknowledged `sequence` covers all of its reports."""
-        self._database.write(
-            "DELETE FROM kept WHERE node = ? AND source = ? AND last <= ?", node, source, sequence
-        )
+        self._database.write("DELETE FROM kept WHERE node = ? AND source = ? AND last <= ?", node, source, sequence)
         self._refresh_totals()
 
     def expire(self, now_us: int) -> int:

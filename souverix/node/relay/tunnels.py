@@ -36,10 +36,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
             await context.abort(error.code, str(error))
         node = first.node
         downstream = ServedStream(requests, f"relay {self._relay} lost its connection to {node}")
-        task = spawn(
-            self._uplink.attach(node, first.id, partial(Hop().run, downstream=downstream)),
-            on_failure=None,
-        )
+        task = spawn(self._uplink.attach(node, first.id, partial(Hop().run, downstream=downstream)), on_failure=None)
         self._open_tunnel_counts[node] += 1
         task.add_done_callback(lambda _: self._on_closed(node, downstream))
         # The task outlives this RPC, so that it can notify the controller if the agent disconnects.
@@ -49,10 +46,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
     def _check_allowed(self, node: str, context: Any) -> None:
         if problem := self._certificate and self._certificate.check_agent(context, node):
             raise TunnelError(problem, StatusCode.PERMISSION_DENIED)
-        if (
-            self._open_tunnel_counts.total() >= MAX_TUNNELS
-            or self._open_tunnel_counts[node] >= MAX_ATTACHED
-        ):
+        if self._open_tunnel_counts.total() >= MAX_TUNNELS or self._open_tunnel_counts[node] >= MAX_ATTACHED:
             raise TunnelError("the relay has too many open tunnels", StatusCode.RESOURCE_EXHAUSTED)
 
     def _on_closed(self, node: str, downstream: ServedStream) -> None:

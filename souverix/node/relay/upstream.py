@@ -23,12 +23,7 @@ from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, MIN_STABLE_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
-from souverix.node.relay.session import (
-    MAX_MESSAGE_BYTES,
-    RelaySession,
-    RelaySessionBroken,
-    new_flow,
-)
+from souverix.node.relay.session import MAX_MESSAGE_BYTES, RelaySession, RelaySessionBroken, new_flow
 from souverix.node.version import AGENT_VERSION
 from souverix.tasks import first_done
 from souverix.transport.flow import build_resumption
@@ -117,9 +112,7 @@ class Upstream:
                     self.certificate.is_connect_failing.set()
             now_s = self._now_s()
             was_stable = now_s - start_s >= MIN_STABLE_LINK_S
-            self.plan.record_close(
-                self.plan.address, now_s, steady=was_stable, retry_after_s=retry_after_s
-            )
+            self.plan.record_close(self.plan.address, now_s, steady=was_stable, retry_after_s=retry_after_s)
 
     async def _run_stream(self, addresses: Sequence[str], stop: asyncio.Event) -> StreamEnd:
         tls = self.certificate.controller_tls() if self.certificate else None
@@ -144,9 +137,7 @@ class Upstream:
             if call.connection is not None:
                 await call.connection.close()
 
-    async def _run_session(
-        self, call: Any, route: Route, stop: asyncio.Event, tls: ClientTls | None
-    ) -> StreamEnd:
+    async def _run_session(self, call: Any, route: Route, stop: asyncio.Event, tls: ClientTls | None) -> StreamEnd:
         flow = self._flow = new_flow(self._flow)
         hello = relay_pb2.RelayHello(
             relay=self.relay,
@@ -173,9 +164,7 @@ class Upstream:
         self._log.info("upstream_linked", controller=route.address)
         self.on_session_change()
         return await first_done(
-            self._read(call, session),
-            self._write(call, session, stop),
-            self._wait_for_renewal(tls, route),
+            self._read(call, session), self._write(call, session, stop), self._wait_for_renewal(tls, route)
         )
 
     async def _wait_for_renewal(self, tls: ClientTls | None, route: Route) -> StreamEnd:

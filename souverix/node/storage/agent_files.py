@@ -75,9 +75,7 @@ class AgentFiles:
     def write(self, name: str, data: bytes) -> None:
         """Durably replaces a file, with owner-only permissions. A symlink is replaced, not followed."""
         with self._open_directory() as directory:
-            write_durably(
-                Path(f"/proc/self/fd/{directory}", _validate_name(name)), data, private=True
-            )
+            write_durably(Path(f"/proc/self/fd/{directory}", _validate_name(name)), data, private=True)
 
     def touch(self, name: str) -> None:
         """Updates a file's modification time, and creates the file if necessary."""
@@ -87,12 +85,7 @@ class AgentFiles:
     def rename(self, name: str, new_name: str) -> None:
         """Renames a file within this directory."""
         with self._open_directory() as directory:
-            os.rename(
-                _validate_name(name),
-                _validate_name(new_name),
-                src_dir_fd=directory,
-                dst_dir_fd=directory,
-            )
+            os.rename(_validate_name(name), _validate_name(new_name), src_dir_fd=directory, dst_dir_fd=directory)
 
     def remove(self, name: str) -> None:
         """Deletes a file if it exists. A symlink is deleted, not followed."""
@@ -114,10 +107,7 @@ class AgentFiles:
         destination.mkdir(mode=0o700, parents=True)
         with self._open_directory() as directory:
             for name in os.listdir(directory):
-                file_stat, target = (
-                    os.stat(name, dir_fd=directory, follow_symlinks=False),
-                    destination / name,
-                )
+                file_stat, target = (os.stat(name, dir_fd=directory, follow_symlinks=False), destination / name)
                 if stat.S_ISDIR(file_stat.st_mode):
                     self.subdirectory(name).copy_to(target)
                 elif stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink == 1:
@@ -143,10 +133,7 @@ class AgentFiles:
                 if create:
                     with contextlib.suppress(FileExistsError):
                         os.mkdir(name, 0o700, dir_fd=directory)
-                parent, directory = (
-                    directory,
-                    os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory),
-                )
+                parent, directory = (directory, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory))
                 os.close(parent)
             yield directory
         except OSError as error:

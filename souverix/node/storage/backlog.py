@@ -73,16 +73,11 @@ class Backlog:
             kind = f"event {report.local_event.program}"
         with self._database.transaction():
             self._database.write(
-                "INSERT INTO report (node, kind, body) VALUES (?, ?, ?)",
-                self._node,
-                kind,
-                report.SerializeToString(),
+                "INSERT INTO report (node, kind, body) VALUES (?, ?, ?)", self._node, kind, report.SerializeToString()
             )
             entry = self._database.query_int("SELECT last_insert_rowid()")
             for chunk in chunks.items():
-                self._database.write(
-                    "INSERT INTO chunk VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk
-                )
+                self._database.write("INSERT INTO chunk VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk)
                 self._database.write("INSERT INTO report_chunk VALUES (?, ?)", entry, chunk[0])
             dropped_count = self._evict()
             self._database.update_node(self._node, superseded=self.superseded + dropped_count)
@@ -151,8 +146,7 @@ class Backlog:
     def count_pending_events(self) -> Counter[str]:
         """Returns the number of unacknowledged events per program."""
         rows = self._database.rows(
-            "SELECT kind, COUNT(*) AS n FROM report WHERE node = ? AND kind LIKE 'event %' GROUP BY kind",
-            self._node,
+            "SELECT kind, COUNT(*) AS n FROM report WHERE node = ? AND kind LIKE 'event %' GROUP BY kind", self._node
         )
         return Counter({row["kind"].removeprefix("event "): row["n"] for row in rows})
 
@@ -161,8 +155,7 @@ class Backlog:
 
     def _first_row_after(self, sequence: int) -> Row | None:
         return self._database.row(
-            "SELECT sequence, body FROM report WHERE node = ? AND sequence > ? "
-            "ORDER BY sequence LIMIT 1",
+            "SELECT sequence, body FROM report WHERE node = ? AND sequence > ? ORDER BY sequence LIMIT 1",
             self._node,
             sequence,
         )
@@ -178,9 +171,7 @@ class Backlog:
             if not rows:
                 return False
             for number, row in enumerate(rows, start=self.numbered + 1):
-                self._database.write(
-                    "UPDATE report SET sequence = ? WHERE entry = ?", number, row["entry"]
-                )
+                self._database.write("UPDATE report SET sequence = ? WHERE entry = ?", number, row["entry"])
             self._database.update_node(self._node, numbered=number)
         self.numbered = number
         return True

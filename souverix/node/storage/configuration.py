@@ -78,8 +78,7 @@ class ConfigurationStore:
         names = sorted({*self.names, name})
         if len(names) > MAX_DOCUMENTS:
             raise CommandRejected(
-                f"too many stored configurations (limit {MAX_DOCUMENTS}); remove one with --updater "
-                "NAME=removed"
+                f"too many stored configurations (limit {MAX_DOCUMENTS}); remove one with --updater NAME=removed"
             )
         canonical_json = check_document(document)
         config = canonical_json.decode()
@@ -120,9 +119,7 @@ class ConfigurationStore:
             with contextlib.suppress(OSError, ValueError, SecretUnreadable):
                 if not file.exists():
                     config, *_ = json.loads(self._get_declared_file(file.stem).read_bytes())
-                elif not file.is_symlink() and PREFIX in (
-                    config := self._read_encrypted(file.stem)
-                ):
+                elif not file.is_symlink() and PREFIX in (config := self._read_encrypted(file.stem)):
                     self._remember_declared(file.stem, config)
                     for temp_file in list_temporary_files(self._directory):
                         erase(temp_file)
@@ -145,10 +142,7 @@ class ConfigurationStore:
     def set_active_policy(self, policy: ActivePolicy | None, now_us: int) -> None:
         """Durably records the node's active policy. Raises StateUnavailable."""
         self._database.update_node(
-            self._node,
-            config_time_us=now_us,
-            policy=policy and policy.bundle,
-            policy_version=policy and policy.version,
+            self._node, config_time_us=now_us, policy=policy and policy.bundle, policy_version=policy and policy.version
         )
 
     def last_applied(self) -> tuple[ActivePolicy | None, int | None]:
@@ -157,9 +151,7 @@ class ConfigurationStore:
         Raises StateUnavailable.
         """
         row = self._database.node(self._node)
-        policy = (
-            None if row["policy"] is None else ActivePolicy(row["policy"], row["policy_version"])
-        )
+        policy = None if row["policy"] is None else ActivePolicy(row["policy"], row["policy_version"])
         return policy, row["config_time_us"]
 
     def read(self, name: str) -> Configuration:
@@ -174,9 +166,7 @@ class ConfigurationStore:
         except SecretNotDelivered as error:  # Reapplying would not help.
             raise StateUnavailable(f"cannot read {file}: {error}") from error
         except (OSError, ValueError, SecretUnreadable) as error:
-            raise StateUnavailable(
-                f"cannot read {file}: {error}; apply the configuration again"
-            ) from error
+            raise StateUnavailable(f"cannot read {file}: {error}; apply the configuration again") from error
         return Configuration(json.loads(config, parse_int=float), sha256_digest(config.encode()))
 
     def config_hash(self, name: str) -> str:
@@ -201,9 +191,7 @@ class ConfigurationStore:
         """
         canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
         declared_configs = json.loads(self._get_declared_file(name).read_bytes())
-        return self.secrets.encrypt_config(
-            canonical, [*declared_configs, self._last_encrypted.get(name, "")]
-        )
+        return self.secrets.encrypt_config(canonical, [*declared_configs, self._last_encrypted.get(name, "")])
 
     def _remember_declared(self, name: str, config: str) -> None:
         """Stores a document's encrypted form before its plaintext file is replaced. Raises OSError.
@@ -213,9 +201,7 @@ class ConfigurationStore:
         declared_configs = [config]
         with contextlib.suppress(OSError, ValueError, SecretUnreadable):
             declared_configs.append(self._read_encrypted(name))
-        write_durably(
-            self._get_declared_file(name), json.dumps(declared_configs).encode(), private=True
-        )
+        write_durably(self._get_declared_file(name), json.dumps(declared_configs).encode(), private=True)
 
     def _get_declared_file(self, name: str) -> Path:
         return self._directory / f".{name}.json"
@@ -226,9 +212,7 @@ def check_document(document: dict[str, Json]) -> bytes:
     try:
         canonical_json = rfc8785.dumps(document)
     except ValueError as error:
-        raise CommandRejected(
-            f"the document cannot be encoded as canonical JSON: {error}"
-        ) from error
+        raise CommandRejected(f"the document cannot be encoded as canonical JSON: {error}") from error
     if len(canonical_json) > MAX_DOCUMENT_BYTES:
         raise CommandRejected(
             f"the document is too large ({len(canonical_json)} bytes, limit {MAX_DOCUMENT_BYTES}); split "

@@ -47,9 +47,7 @@ class DeclaredValues:
     def __init__(self, database: Database, node: str) -> None:
         self._database, self._node = database, node
         stored_values = json.loads(database.node(node)["declared_values"] or "{}")
-        self._components = {
-            name: _ComponentValues(*values) for name, values in stored_values.items()
-        }
+        self._components = {name: _ComponentValues(*values) for name, values in stored_values.items()}
 
     def record(
         self,
@@ -64,9 +62,7 @@ class DeclaredValues:
         component's current configuration, which is never evicted.
         """
         components = {
-            name: declared_values
-            for name, declared_values in self._components.items()
-            if name in existing_components
+            name: declared_values for name, declared_values in self._components.items() if name in existing_components
         }
         is_report_due = False
         for name, target in targets.items():
@@ -126,8 +122,6 @@ class DeclaredValues:
         for component in state.components:
             if declared_values := self._components.get(component.name):
                 component.version_was_declared = declared_values.has_version
-                component.configuration_was_declared = (
-                    component.config_hash in declared_values.config_hashes
-                )
+                component.configuration_was_declared = component.config_hash in declared_values.config_hashes
                 if declared_values.is_applied:
                     component.applied_spec_digest = declared_values.spec_digest

@@ -61,9 +61,7 @@ class AgentIdentity:
 
     def store_fence(self, fence: Fence) -> None:
         """Stores the highest leader fencing token that the node has seen."""
-        self._database.update_node(
-            self.node, fence=fence.SerializeToString(), fence_issuer=self._fence_issuer
-        )
+        self._database.update_node(self.node, fence=fence.SerializeToString(), fence_issuer=self._fence_issuer)
         self.fence = fence
 
     def set_issuer(self, domain: str, generations: tuple[int, ...]) -> None:
@@ -105,9 +103,7 @@ class AgentIdentity:
 
     def store_reported_inventory(self, digest: bytes, firmware_version: str) -> None:
         """Stores the change digest and firmware version of an inventory that was added to the backlog."""
-        self._database.update_node(
-            self.node, inventory_digest=digest, firmware_version=firmware_version
-        )
+        self._database.update_node(self.node, inventory_digest=digest, firmware_version=firmware_version)
 
     def reported_state(self) -> str:
         """Returns the fingerprint of the last state added to the backlog, or "" if there is none."""
@@ -121,9 +117,7 @@ class AgentIdentity:
     def store_reported_state(self, fingerprint: str, known_good: KnownGoodState | None) -> None:
         """Stores the fingerprint of a state that was added to the backlog, and the last known-good state."""
         serialized_state = None if known_good is None else known_good.SerializeToString()
-        self._database.update_node(
-            self.node, reported_state=fingerprint, known_good=serialized_state
-        )
+        self._database.update_node(self.node, reported_state=fingerprint, known_good=serialized_state)
 
     def renew_source(self) -> None:
         """Generates a new source ID, which tells the controller that report sequence numbers restart at 1.
@@ -131,7 +125,5 @@ class AgentIdentity:
         The controller may have lost earlier reports, so the full state and inventory are reported again.
         """
         source = secrets.token_hex(SOURCE_BYTES)
-        self._database.update_node(
-            self.node, source=source, inventory_digest=None, reported_state=None
-        )
+        self._database.update_node(self.node, source=source, inventory_digest=None, reported_state=None)
         self.source = source

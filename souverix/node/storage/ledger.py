@@ -119,10 +119,7 @@ class Ledger:
 
     def _entries(self, state: EntryState, limit: int) -> list[LedgerEntry]:
         rows = self._database.rows(
-            "SELECT * FROM command WHERE node = ? AND state = ? ORDER BY entry LIMIT ?",
-            self._node,
-            state,
-            limit,
+            "SELECT * FROM command WHERE node = ? AND state = ? ORDER BY entry LIMIT ?", self._node, state, limit
         )
         return [
             LedgerEntry(
@@ -148,9 +145,7 @@ class Ledger:
         columns = {"result": result.SerializeToString(), "action": None}
         return self._transition(result.command_id, from_state, LedgerTrigger.FINISH, **columns)
 
-    def _transition(
-        self, command_id: str, from_state: EntryState, trigger: LedgerTrigger, **columns: object
-    ) -> bool:
+    def _transition(self, command_id: str, from_state: EntryState, trigger: LedgerTrigger, **columns: object) -> bool:
         if (from_state, trigger) not in TRANSITIONS:
             raise ValueError(f"no transition from {from_state} on {trigger.name}")
         assignments = "".join(f", {column} = ?" for column in columns)
@@ -210,9 +205,7 @@ class Ledger:
         )
 
     def _row(self, command_id: str) -> Row | None:
-        return self._database.row(
-            "SELECT * FROM command WHERE node = ? AND command_id = ?", self._node, command_id
-        )
+        return self._database.row("SELECT * FROM command WHERE node = ? AND command_id = ?", self._node, command_id)
 
 
 def build_result(

@@ -76,9 +76,7 @@ class WrappedKeys:
 
     def tmpfs_file(self, state_dir: Path) -> Path:
         """Returns the tmpfs path of the plaintext keys."""
-        return (
-            tmpfs_subdirectory(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
-        )
+        return tmpfs_subdirectory(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
 
     def parse_keys(self, key_bytes: bytes) -> tuple[EncryptionKey, ...]:
         """Parses the plaintext keys.
@@ -90,10 +88,7 @@ class WrappedKeys:
 
         key_size = secret_values.X25519_BYTES
         offsets = range(0, len(key_bytes), key_size)[:MAX_LOCAL_KEYS]
-        keys = tuple(
-            X25519PrivateKey.from_private_bytes(key_bytes[offset : offset + key_size])
-            for offset in offsets
-        )
+        keys = tuple(X25519PrivateKey.from_private_bytes(key_bytes[offset : offset + key_size]) for offset in offsets)
         if not keys or secret_values.encryption_key_id(keys[0].public_key()) != self.local_key_id:
             raise ValueError("the keys do not match the expected key ID")
         return keys
@@ -154,9 +149,7 @@ class NodeSecrets:
             raise SecretUnreadable(f"{self.state_dir / WRAPPED_FILE} is missing")
         file = wrapped_keys.tmpfs_file(self.state_dir)
         try:
-            return wrapped_keys.parse_keys(
-                AgentFiles(Path(wrapped_keys.root), file.parent.name).read(file.name)
-            )
+            return wrapped_keys.parse_keys(AgentFiles(Path(wrapped_keys.root), file.parent.name).read(file.name))
         except (OSError, ValueError) as error:
             raise SecretNotDelivered(
                 "waiting for the TPM to decrypt secrets; if this persists, look for "
@@ -170,9 +163,7 @@ class NodeSecrets:
         """
         plaintext = json.dumps(value).encode()
         plaintext += b" " * (-len(plaintext) % secret_values.BLOCK_BYTES)
-        data = secret_values.hpke_suite().encrypt(
-            plaintext, self.keys()[0].public_key(), _DISK_INFO
-        )
+        data = secret_values.hpke_suite().encrypt(plaintext, self.keys()[0].public_key(), _DISK_INFO)
         return base64.b64encode(data).decode()
 
     def decrypt_local(self, text: str) -> Any:
@@ -190,9 +181,7 @@ class NodeSecrets:
         if secret_values.PREFIX not in config:
             return config
         try:
-            plaintext = secret_values.decrypt_secrets(
-                _parse_json(config), self.keys(), (), self._ciphertexts_by_id()
-            )
+            plaintext = secret_values.decrypt_secrets(_parse_json(config), self.keys(), (), self._ciphertexts_by_id())
         except SecretUnreadable as error:
             if isinstance(error, SecretNotDelivered) or self.read_wrapped_keys() is None:
                 raise
@@ -221,12 +210,7 @@ class NodeSecrets:
             return config
         return _to_canonical_json(
             secret_values.conceal_secrets(
-                _parse_json(config),
-                fields,
-                [*map(_parse_json, candidates)],
-                self.keys(),
-                (),
-                self._ciphertexts_by_id(),
+                _parse_json(config), fields, [*map(_parse_json, candidates)], self.keys(), (), self._ciphertexts_by_id()
             )
         )
 
@@ -265,9 +249,7 @@ class NodeSecrets:
             return (lambda _: WITHHELD) if self.is_in_tpm else str
         for field_path, text in stored_secrets.values():
             with suppress(SecretUnreadable):
-                secret_strings.update(
-                    _printed_forms(secret_values.decrypt_secrets(text, keys, field_path))
-                )
+                secret_strings.update(_printed_forms(secret_values.decrypt_secrets(text, keys, field_path)))
 
         def mask(text: str) -> str:
             for secret_string in sorted(filter(None, secret_strings), key=len, reverse=True):
@@ -280,10 +262,7 @@ class NodeSecrets:
         """Reads the stored secrets. A corrupt file is treated as empty and is replaced with the next configuration."""
         try:
             entries = json.loads(self._files.read(SECRETS_FILE))
-            return {
-                key: (tuple(map(str, field_path)), str(text))
-                for key, (field_path, text) in entries.items()
-            }
+            return {key: (tuple(map(str, field_path)), str(text)) for key, (field_path, text) in entries.items()}
         except (OSError, ValueError, TypeError, AttributeError):
             return {}
 
@@ -294,11 +273,7 @@ class NodeSecrets:
         """Returns the stored secrets that are encrypted for one of the local keys. Raises SecretUnreadable."""
         ids = (secret_values.encryption_key_id(key.public_key()) for key in self.keys())
         prefixes = tuple(secret_values.PREFIX + key_id for key_id in ids)
-        return {
-            secret_id: entry
-            for secret_id, entry in self._read_stored().items()
-            if entry[1].startswith(prefixes)
-        }
+        return {secret_id: entry for secret_id, entry in self._read_stored().items() if entry[1].startswith(prefixes)}
 
     def _secret_fields(self, declared_configs: Iterable[str]) -> secret_values.SecretFields:
         """Returns the fields that are secret in these configurations or any earlier configuration.
@@ -334,11 +309,7 @@ class NodeSecrets:
         """Returns the ID of the node's secrets key, or "" if there is no key yet. Raises SecretUnreadable."""
         if self.is_in_tpm and (wrapped_keys := self.read_wrapped_keys()):
             return wrapped_keys.tpm_key_id
-        return (
-            secret_values.encryption_key_id(self._read_key().public_key())
-            if self._file.exists()
-            else ""
-        )
+        return secret_values.encryption_key_id(self._read_key().public_key()) if self._file.exists() else ""
 
     def load_or_create_key(self) -> EncryptionKey:
         """Returns the node's private secrets key, generating it if necessary. Raises TrustError on failure."""
@@ -372,9 +343,7 @@ def _printed_forms(value: Json) -> Iterator[str]:
     yield from (json.dumps(text, ensure_ascii=ascii_only)[1:-1] for ascii_only in (True, False))
     for form in (text, escape_for_env_file(text), escape_for_shell(text)):
         yield form.strip()
-        yield from (
-            line for line in map(str.strip, form.splitlines()) if len(line) >= MIN_MASKED_LINE
-        )
+        yield from (line for line in map(str.strip, form.splitlines()) if len(line) >= MIN_MASKED_LINE)
 
 
 def _parse_json(config: str) -> Json:

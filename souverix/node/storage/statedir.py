@@ -212,10 +212,7 @@ class Database:
         and could never be checkpointed.
         """
         with suppress(StateUnavailable, OSError):
-            if (
-                shutil.disk_usage(self.rows("PRAGMA database_list")[0]["file"]).free
-                < MIN_FREE_TO_RESERVE_BYTES
-            ):
+            if shutil.disk_usage(self.rows("PRAGMA database_list")[0]["file"]).free < MIN_FREE_TO_RESERVE_BYTES:
                 return
             with self.transaction():
                 self.write("DROP TABLE IF EXISTS reserve")
@@ -252,9 +249,7 @@ class StateDir:
             ) from error
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            database = open_database(
-                path / "agent.db", _SCHEMA, "the agent key, unsent reports and command ledger"
-            )
+            database = open_database(path / "agent.db", _SCHEMA, "the agent key, unsent reports and command ledger")
         except (BlockingIOError, StateDirUnusable, DiskUnwritable) as error:
             os.close(lock_fd)
             if not isinstance(error, BlockingIOError):
@@ -308,9 +303,7 @@ def raise_if_disk_error(file: Path, error: Exception) -> None:
     """Raises DiskUnwritable if `error` indicates a full, read-only or failing disk. Ignores other errors."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK) & _PRIMARY_CODE
     if code in _SQLITE_DISK_ERRORS or getattr(error, "errno", None) in _DISK_ERRORS:
-        raise DiskUnwritable(
-            f"cannot open {file}: {error}; free up disk space or check the disk for errors"
-        ) from error
+        raise DiskUnwritable(f"cannot open {file}: {error}; free up disk space or check the disk for errors") from error
 
 
 def open_database(file: Path, schema: str, content: str) -> Database:
@@ -330,9 +323,7 @@ def open_database(file: Path, schema: str, content: str) -> Database:
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             if not _has_schema(connection):
-                connection.executescript(
-                    f"BEGIN IMMEDIATE; {schema} PRAGMA user_version = 1; COMMIT;"
-                )
+                connection.executescript(f"BEGIN IMMEDIATE; {schema} PRAGMA user_version = 1; COMMIT;")
             on_error.pop_all()
     except (sqlite3.Error, OSError) as error:
         raise_if_disk_error(file, error)

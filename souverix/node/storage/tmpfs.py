@@ -26,8 +26,7 @@ def is_on_tmpfs(path: Path) -> bool:
     device = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists()).stat().st_dev
     major_minor = f"{os.major(device)}:{os.minor(device)}".encode()
     return any(
-        line.split()[2] == major_minor
-        and line.partition(b" - ")[2].startswith((b"tmpfs ", b"ramfs "))
+        line.split()[2] == major_minor and line.partition(b" - ")[2].startswith((b"tmpfs ", b"ramfs "))
         for line in Path("/proc/self/mountinfo").read_bytes().splitlines()
     )
 

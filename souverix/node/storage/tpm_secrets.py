@@ -32,13 +32,7 @@ from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import TpmKey
 from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
-from souverix.trust.secret_values import (
-    SecretPath,
-    decrypt_secrets,
-    encrypt_secret,
-    encryption_key_id,
-    hpke_suite,
-)
+from souverix.trust.secret_values import SecretPath, decrypt_secrets, encrypt_secret, encryption_key_id, hpke_suite
 
 _HPKE_INFO = b"souverix.local-keys.v1"
 
@@ -65,9 +59,7 @@ def _detect_tpm_failure(key: TpmKey) -> Iterator[TpmKey]:
         yield watched_key
     finally:
         if watched_key.failure:
-            raise SecretNotDelivered(
-                f"waiting for the TPM to decrypt secrets: {watched_key.failure}"
-            )
+            raise SecretNotDelivered(f"waiting for the TPM to decrypt secrets: {watched_key.failure}")
 
 
 class TpmSecrets:
@@ -105,9 +97,7 @@ class TpmSecrets:
         for file in self._state_dir.glob(f".{KEY_FILE}.*"):
             erase(file)
         if is_needed and not wrapped_keys.tmpfs_file(self._state_dir).exists():
-            write_durably(
-                wrapped_keys.tmpfs_file(self._state_dir), self._unwrap(wrapped_keys), private=True
-            )
+            write_durably(wrapped_keys.tmpfs_file(self._state_dir), self._unwrap(wrapped_keys), private=True)
 
     def reencrypt_for_local_key(
         self, delivered_secrets: StoredSecrets
@@ -124,8 +114,7 @@ class TpmSecrets:
         results = {
             secret_id: stored_secrets[secret_id]
             for secret_id in delivered_secrets
-            if secret_id in stored_secrets
-            and stored_secrets[secret_id][0] == delivered_secrets[secret_id][0]
+            if secret_id in stored_secrets and stored_secrets[secret_id][0] == delivered_secrets[secret_id][0]
         }
         errors: dict[str, Exception] = {}
         for secret_id in delivered_secrets.keys() - results.keys():
@@ -145,9 +134,7 @@ class TpmSecrets:
                 value = decrypt_secrets(ciphertext, (key, *local_keys), field_path)
             return encrypt_secret(value, local_keys[0].public_key(), field_path)
         except ValueError as error:
-            raise SecretUnreadable(
-                f"secret {'.'.join(field_path)} is not a valid JSON value"
-            ) from error
+            raise SecretUnreadable(f"secret {'.'.join(field_path)} is not a valid JSON value") from error
 
     def _can_unwrap(self, wrapped_keys: WrappedKeys) -> bool:
         return wrapped_keys.tpm_key_id == encryption_key_id(self._key.public_key())
@@ -157,10 +144,7 @@ class TpmSecrets:
         if (self._state_dir / KEY_FILE).exists():
             # This key has been on disk in plaintext, so keep it for decryption only.
             file_key = self._secrets.keys()[0]
-            older_keys = [
-                file_key,
-                *(key for key in older_keys if key.public_key() != file_key.public_key()),
-            ]
+            older_keys = [file_key, *(key for key in older_keys if key.public_key() != file_key.public_key())]
         return (current_key, *older_keys)[:MAX_LOCAL_KEYS]
 
     def _local_keys(self, previous_keys: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
@@ -172,17 +156,13 @@ class TpmSecrets:
                 return previous_keys.parse_keys(self._unwrap(previous_keys))
             if self._secrets.has_secrets:
                 EventLog().error(
-                    "secrets_lost",
-                    cause="the TPM was cleared or replaced; set the node-specific secrets again",
+                    "secrets_lost", cause="the TPM was cleared or replaced; set the node-specific secrets again"
                 )
         return (X25519PrivateKey.generate(),)
 
     def _wrap(self, keys: tuple[X25519PrivateKey, ...], *, is_needed: bool) -> WrappedKeys:
         """Encrypts the local keys with the TPM key and writes them to disk."""
-        public_key, key_bytes = (
-            self._key.public_key(),
-            b"".join(key.private_bytes_raw() for key in keys),
-        )
+        public_key, key_bytes = (self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys))
         wrapped_keys = WrappedKeys(
             root=str(self._root),
             tpm_key_id=encryption_key_id(public_key),
@@ -191,9 +171,7 @@ class TpmSecrets:
         )
         # Unwrap with the TPM, to prove that this works before the key file is erased.
         if is_needed:
-            write_durably(
-                wrapped_keys.tmpfs_file(self._state_dir), self._unwrap(wrapped_keys), private=True
-            )
+            write_durably(wrapped_keys.tmpfs_file(self._state_dir), self._unwrap(wrapped_keys), private=True)
         self._write(wrapped_keys)
         return wrapped_keys
 
@@ -205,8 +183,7 @@ class TpmSecrets:
             wrapped_keys.parse_keys(key_bytes)
         except (InvalidTag, ValueError) as error:
             raise SecretUnreadable(
-                f"{self._state_dir / WRAPPED_FILE} is corrupt; delete the file and set the "
-                "node-specific secrets again"
+                f"{self._state_dir / WRAPPED_FILE} is corrupt; delete the file and set the node-specific secrets again"
             ) from error
         return key_bytes
 

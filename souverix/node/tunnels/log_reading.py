@@ -19,13 +19,9 @@ LINE_OMITTED = b"(line omitted: too long)\n"
 
 
 @asynccontextmanager
-async def stream_command_output(
-    command: Sequence[str], mask: Callable[[str], str]
-) -> AsyncIterator[LocalIO]:
+async def stream_command_output(command: Sequence[str], mask: Callable[[str], str]) -> AsyncIterator[LocalIO]:
     """Yields a command's masked output as a tunnel's local side. Reading raises `OSError` if the command fails."""
-    process = await asyncio.create_subprocess_exec(
-        *command, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
-    )
+    process = await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT)
 
     async def read_masked() -> AsyncGenerator[bytes, None]:
         text = ""

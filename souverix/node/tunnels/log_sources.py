@@ -61,17 +61,12 @@ def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
         return [*command, *(f"--unit={unit}" for unit in source.split())]
     if containers := _list_project_containers(Path(source.removeprefix(_PROJECT_PREFIX))):
         return [*command, *(f"CONTAINER_NAME={container}" for container in containers)]
-    raise TunnelError(
-        f"{name} has not started any containers on {settings.node}",
-        StatusCode.NOT_FOUND,
-    )
+    raise TunnelError(f"{name} has not started any containers on {settings.node}", StatusCode.NOT_FOUND)
 
 
 def _get_default_sources(settings: Settings) -> dict[str, str]:
     components = dict(settings.components)
-    service_settings = UpdaterServiceSettings(
-        components=settings.components, applications=settings.applications
-    )
+    service_settings = UpdaterServiceSettings(components=settings.components, applications=settings.applications)
     for name in settings.applications.list_added():
         installation = Installation(name, service_settings)
         with suppress(OSError, ValueError):  # The component's status reports this error.

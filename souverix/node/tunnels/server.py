@@ -59,14 +59,10 @@ class NodeTunnels:
         for task in self._tasks.values():
             task.cancel()
 
-    async def _serve(
-        self, request: TunnelRequest, has_capacity: bool, upstream: TunnelStream
-    ) -> None:
+    async def _serve(self, request: TunnelRequest, has_capacity: bool, upstream: TunnelStream) -> None:
         node, name = self._settings.node, request.port or request.logs.component
         if not has_capacity:
-            message = (
-                f"{node} has too many open tunnels (limit {MAX_TUNNELS}); close a tunnel and retry"
-            )
+            message = f"{node} has too many open tunnels (limit {MAX_TUNNELS}); close a tunnel and retry"
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
         target = f"{request.WhichOneof('target')} {name}".rstrip()
         self._log.info("tunnel_requested", target=target, principal=request.principal)

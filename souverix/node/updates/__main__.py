@@ -73,11 +73,7 @@ def main(arguments: Sequence[str]) -> None:
 
 
 def run(
-    components: dict[str, Component],
-    applications: Applications,
-    reserve: DiskReserve,
-    *,
-    with_agent: bool,
+    components: dict[str, Component], applications: Applications, reserve: DiskReserve, *, with_agent: bool
 ) -> None:
     """Reconciles components one at a time, because concurrent installations can block each other."""
     agent_exited = False

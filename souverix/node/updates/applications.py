@@ -42,9 +42,7 @@ class ApplicationRunner(UpdaterRunner):
         self._gate.is_application = True
         self._work.generations = installation.generations
 
-    def measure(
-        self, expected: Target, target: Target, record: ComponentRecord
-    ) -> Measurement | None:
+    def measure(self, expected: Target, target: Target, record: ComponentRecord) -> Measurement | None:
         """Inspects the application and reports whether it is installed. Skips the updater if it is not."""
         try:
             current = self._installation.read().current
@@ -71,13 +69,10 @@ class ApplicationRunner(UpdaterRunner):
         except ValueError as error:
             return CallResult(EXIT_REJECTED, str(error))
         if setup.updater in REMOVALS:
-            return CallResult(
-                EXIT_REJECTED, "the application is not installed; specify an updater and a version"
-            )
+            return CallResult(EXIT_REJECTED, "the application is not installed; specify an updater and a version")
         if desired.updater not in ("", setup.updater):
             return CallResult(
-                EXIT_REJECTED,
-                f"the application was installed with updater {setup.updater}; remove it first",
+                EXIT_REJECTED, f"the application was installed with updater {setup.updater}; remove it first"
             )
         self._settings = self._installation.settings(setup)
         result = super().change(verb, desired, update)
@@ -121,43 +116,27 @@ class ApplicationRunner(UpdaterRunner):
         setups = self._installation.read()
         state, current_setup, staged_setup = update.state, setups.current, setups.staged
         if state is UpdateState.STAGING and desired_target.version:
-            setup = self._read_setup(
-                desired_target, desired_target.updater or current_setup.updater
-            )
+            setup = self._read_setup(desired_target, desired_target.updater or current_setup.updater)
             is_new = current_setup.updater == PURGED
             self._installation.write(ReleaseSetups() if is_new else replace(setups, staged=None))
             return setup
-        if not desired_target.version or (
-            desired_target.version == current_setup.version and not update.reinstalls
-        ):
+        if not desired_target.version or (desired_target.version == current_setup.version and not update.reinstalls):
             return current_setup  # Any other setup for this version belongs to different content.
-        if (
-            state is UpdateState.APPLYING
-            and staged_setup
-            and staged_setup.version == desired_target.version
-        ):
-            other_setups = (
-                earlier for earlier in setups.earlier if earlier.version != current_setup.version
-            )
-            self._installation.write(
-                ReleaseSetups(current=staged_setup, earlier=(current_setup, *other_setups)[:2])
-            )
+        if state is UpdateState.APPLYING and staged_setup and staged_setup.version == desired_target.version:
+            other_setups = (earlier for earlier in setups.earlier if earlier.version != current_setup.version)
+            self._installation.write(ReleaseSetups(current=staged_setup, earlier=(current_setup, *other_setups)[:2]))
             return staged_setup
         if state is UpdateState.ROLLING_BACK and current_setup.updater not in REMOVALS:
             for index, earlier_setup in enumerate(setups.earlier):
                 if earlier_setup.version == desired_target.version:
-                    self._installation.write(
-                        ReleaseSetups(current=earlier_setup, earlier=setups.earlier[index + 1 :])
-                    )
+                    self._installation.write(ReleaseSetups(current=earlier_setup, earlier=setups.earlier[index + 1 :]))
                     return earlier_setup
         return current_setup
 
     def _read_setup(self, desired_target: Target, updater: str) -> ReleaseSetup:
         """Reads the setup from the manifest of an admitted release. Raises ValueError or `ReleaseRejected`."""
         if not desired_target.payload or desired_target.image_id:
-            raise ValueError(
-                f"version {desired_target.version} requires an artifact that is a tar archive"
-            )
+            raise ValueError(f"version {desired_target.version} requires an artifact that is a tar archive")
         # Imported lazily to save memory on nodes without applications.
         from souverix.manifest.archive import read_archive
 
@@ -165,9 +144,7 @@ class ApplicationRunner(UpdaterRunner):
             manifest = release.manifest if (release := read_archive(archive)) else None
         if manifest is None or (manifest.component, manifest.updater) != (self._name, updater):
             required_fields = f'component = "{self._name}" and updater = "{updater}"'
-            raise ReleaseRejected(
-                f"the release needs a souverix.toml with {required_fields}"[:MAX_REASON_CHARS]
-            )
+            raise ReleaseRejected(f"the release needs a souverix.toml with {required_fields}"[:MAX_REASON_CHARS])
         setup = ReleaseSetup(
             version=desired_target.version,
             updater=updater,
@@ -183,11 +160,7 @@ class Applications:
     """Keeps the updater service's component list in sync with the installed and requested applications."""
 
     def __init__(
-        self,
-        service_settings: UpdaterServiceSettings,
-        state_dir: Path,
-        work_dir: Path,
-        pins_file: Path,
+        self, service_settings: UpdaterServiceSettings, state_dir: Path, work_dir: Path, pins_file: Path
     ) -> None:
         self._service_settings, self._state_dir = service_settings, state_dir
         self._create_component = partial(
@@ -217,16 +190,9 @@ class Applications:
             self._problem = str(error)
 
     def _refresh(self, components: dict[str, Component]) -> None:
-        configured_components, requested_names = (
-            self._service_settings.components,
-            list_applications(self._state_dir),
-        )
-        candidates = dict.fromkeys(
-            (*self._service_settings.applications.list_added(), *requested_names)
-        )
-        names = [name for name in candidates if name not in configured_components][
-            :MAX_APPLICATIONS
-        ]
+        configured_components, requested_names = (self._service_settings.components, list_applications(self._state_dir))
+        candidates = dict.fromkeys((*self._service_settings.applications.list_added(), *requested_names))
+        names = [name for name in candidates if name not in configured_components][:MAX_APPLICATIONS]
         for name in components.keys() - {*configured_components, *names}:
             components.pop(name).step()  # The final step erases the work directory.
         for name in names:

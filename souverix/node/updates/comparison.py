@@ -17,9 +17,7 @@ change.
 HOUR_US = 3_600_000_000
 
 
-def is_update_needed(
-    target: Target, record: ComponentRecord, gate_inputs: str, now_us: int
-) -> bool:
+def is_update_needed(target: Target, record: ComponentRecord, gate_inputs: str, now_us: int) -> bool:
     """Returns whether the component differs from `target` and an update may start now.
 
     `gate_inputs` is a digest of the current release verification inputs. A rejected release is retried when it changes.
@@ -43,10 +41,7 @@ def is_update_needed(
         )
     if last_update.state is UpdateState.UNDONE or last_update.is_superseded:
         return not is_reverted_repeatedly(target, record, now_us)
-    return last_update.has_passed_verification or last_update.rejection_digest not in (
-        "",
-        gate_inputs,
-    )
+    return last_update.has_passed_verification or last_update.rejection_digest not in ("", gate_inputs)
 
 
 def is_reverted_repeatedly(target: Target, record: ComponentRecord, now_us: int) -> bool:
@@ -122,24 +117,13 @@ def describe_difference(measured: Measurement, update: Update) -> str:
         desired_target = replace(desired_target, config="")
         measured = replace(measured, files=None)
     if not is_updater_satisfied(desired_target.updater, measured.updater):
-        return (
-            "the component is still installed"
-            if desired_target.is_removal
-            else "the component is not installed"
-        )
+        return "the component is still installed" if desired_target.is_removal else "the component is not installed"
     if desired_target.version not in ("", measured.version):
-        return (
-            f"installed version is {measured.version or 'none'}, expected {desired_target.version}"
-        )
+        return f"installed version is {measured.version or 'none'}, expected {desired_target.version}"
     if not measured.has_release(desired_target):
-        return (
-            measured.damage
-            or f"installed digest is {measured.digest}, expected {desired_target.installed_digest}"
-        )
+        return measured.damage or f"installed digest is {measured.digest}, expected {desired_target.installed_digest}"
     if not measured.matches(desired_target):
-        file_difference = (
-            measured.files.describe_difference(desired_target.labels) if measured.files else ""
-        )
+        file_difference = measured.files.describe_difference(desired_target.labels) if measured.files else ""
         return file_difference or "the desired configuration is not in effect"
     if not is_health_acceptable(measured, update):
         result = "failed" if measured.health == "failed" else f"reports {measured.health}"
@@ -174,15 +158,9 @@ def find_rollback_blocker(update: Update) -> str:
     if update.target.is_removal:
         return "a removal cannot be rolled back"
     if update.irreversible_reason:
-        return (
-            f"cannot roll back from version {update.target.version}: {update.irreversible_reason}"
-        )
+        return f"cannot roll back from version {update.target.version}: {update.irreversible_reason}"
     only_configures = update.is_first_config and not update.target.version
-    return (
-        "there is no previous version to roll back to"
-        if update.previous.is_empty and not only_configures
-        else ""
-    )
+    return "there is no previous version to roll back to" if update.previous.is_empty and not only_configures else ""
 
 
 def find_downgrade_blocker(target: Target, record: ComponentRecord) -> str:
@@ -190,13 +168,9 @@ def find_downgrade_blocker(target: Target, record: ComponentRecord) -> str:
 
     The controller performs the same check, but only against the last report, which may be missing or stale.
     """
-    version_changes = [
-        (update.previous.version, update.target.version) for update in record.updates
-    ]
+    version_changes = [(update.previous.version, update.target.version) for update in record.updates]
     running_version = version_changes[0][0]
-    return explain_irreversible(
-        running_version, target.version, target.irreversible_versions, version_changes[1:]
-    )
+    return explain_irreversible(running_version, target.version, target.irreversible_versions, version_changes[1:])
 
 
 def content_variables(verb: str, desired_target: Target, update: Update | None) -> dict[str, str]:

@@ -56,12 +56,7 @@ from souverix.node.updates.records import (
 )
 from souverix.node.updates.reserve import DiskReserve
 from souverix.node.updates.runner import UpdaterRunner
-from souverix.node.updates.soak import (
-    SoakMonitor,
-    attach_soak_to_target,
-    inherit_rollback_target,
-    is_replaced_by,
-)
+from souverix.node.updates.soak import SoakMonitor, attach_soak_to_target, inherit_rollback_target, is_replaced_by
 from souverix.node.updates.states import FINAL_STATES, VERBS, StateOutcome, UpdateState
 from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, kill_orphans
 from souverix.node.updates.verification import ReleaseGate, ReleaseRejected, VerificationUnavailable
@@ -94,12 +89,7 @@ updater that restarts this process would loop forever.
 """
 
 #: The update states during which a drain continues. In any other state, the component can return to service.
-_DRAINED_STATES = (
-    UpdateState.STAGING,
-    UpdateState.APPLYING,
-    UpdateState.VERIFYING,
-    UpdateState.ROLLING_BACK,
-)
+_DRAINED_STATES = (UpdateState.STAGING, UpdateState.APPLYING, UpdateState.VERIFYING, UpdateState.ROLLING_BACK)
 
 T = TypeVar("T")
 
@@ -181,9 +171,7 @@ class Component:
             inputs_changed = self._reload_target() | self._gate.refresh()
             if not self._restore_secrets():
                 return CHECK_INTERVAL_S
-            if self._monotonic_s() >= self._next_step_s or (
-                inputs_changed and not self._is_changing
-            ):
+            if self._monotonic_s() >= self._next_step_s or (inputs_changed and not self._is_changing):
                 self._next_step_s = self._monotonic_s() + self._reconcile(self.record.update)
             self._end_drain_if_due()
             if self._soaking_update is not None:
@@ -193,9 +181,7 @@ class Component:
             self._next_step_s = self._soak_monitor.next_s = self._monotonic_s() + DISK_RETRY_S
             self._next_drain_end_s = self._next_step_s
         next_s = (
-            self._next_step_s
-            if self._soaking_update is None
-            else min(self._next_step_s, self._soak_monitor.next_s)
+            self._next_step_s if self._soaking_update is None else min(self._next_step_s, self._soak_monitor.next_s)
         )
         return max(0.0, next_s - self._monotonic_s())
 
@@ -230,16 +216,11 @@ class Component:
         """Restores secret files after a reboot, and returns whether they are available. Waiting resets the timeouts."""
         runner, record = self._runner, self.record
         if error := runner.open_secrets(self._target or Target(), record):
-            degraded_measurement = replace(
-                record.measured or Measurement(), health="degraded", reason=error
-            )
+            degraded_measurement = replace(record.measured or Measurement(), health="degraded", reason=error)
             self._write(replace(record, measured=degraded_measurement))
         if error or (runner.is_restart_due and runner.restart_with_secrets(record)):
             self._state_start_s = self._next_step_s = self._monotonic_s()
-            self._soak_monitor, self.is_verb_done = (
-                SoakMonitor(self._settings, self._state_start_s),
-                False,
-            )
+            self._soak_monitor, self.is_verb_done = (SoakMonitor(self._settings, self._state_start_s), False)
         return not error
 
     def _reload_target(self) -> bool:
@@ -288,9 +269,7 @@ class Component:
             if self._is_earlier_attempt_undecided(target):
                 self._write(replace(self.record, measured=measurement))
                 return CHECK_INTERVAL_S
-            self._write(
-                replace(record, soaking=attach_soak_to_target(record.soaking, target, measurement))
-            )
+            self._write(replace(record, soaking=attach_soak_to_target(record.soaking, target, measurement)))
             return self._settings.inspect_interval_s
         # Use a single write, so that the agent never sees the comparison without the resulting update.
         self._enter_state(new_update(target, record, self._wall_us()), record)
@@ -310,10 +289,7 @@ class Component:
     def _stage(self, update: Update, group: UpdateGroup) -> float:
         """Stages an update, and moves on to APPLYING once its group and the before-change hooks allow it."""
         target = self._target or update.target
-        is_replaced = target.key != update.target.key or target.attempt not in (
-            "",
-            update.target.attempt,
-        )
+        is_replaced = target.key != update.target.key or target.attempt not in ("", update.target.attempt)
         if failed_update := group.find_member_failure():
             return self._advance_state(failed_update, StateOutcome.FAILED)
         if is_replaced and not group.has_started:
@@ -322,9 +298,7 @@ class Component:
             self._log.info("update_replaced", version=update.target.version)
             return 0.0
         if not is_replaced and (reason := find_downgrade_blocker(target, self.record)):
-            rejected_update = replace(
-                update, reason=reason, rejection_digest=self._gate.input_digest(target)
-            )
+            rejected_update = replace(update, reason=reason, rejection_digest=self._gate.input_digest(target))
             return self._advance_state(rejected_update, StateOutcome.FAILED)
         if is_reverted_repeatedly(update.target, self.record, self._wall_us()):
             return self._advance_state(update, StateOutcome.UNDONE)
@@ -335,9 +309,7 @@ class Component:
             if group.is_busy(awaited_member):  # That member has its own, possibly longer, timeouts.
                 self._state_start_s = self._monotonic_s()
             timeout_s = SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S
-            return self._postpone(
-                update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S, timeout_s
-            )
+            return self._postpone(update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S, timeout_s)
         if not group.has_started:
             if reason := self.run_before_change_hook() or group.run_before_change_hooks():
                 return self._postpone(update, reason, TEMPFAIL_RETRY_S, MAX_TEMPFAIL_S)
@@ -351,9 +323,7 @@ class Component:
         """Postpones a staged update by `pause_s`, and fails it once it has waited longer than `timeout_s`."""
         now_s = self._monotonic_s()
         if now_s - self._state_start_s > timeout_s:
-            return self._advance_state(
-                replace(update, reason=f"{reason}; timed out"), StateOutcome.FAILED
-            )
+            return self._advance_state(replace(update, reason=f"{reason}; timed out"), StateOutcome.FAILED)
         if reason != update.reason or now_s >= self._next_inspection_s:
             self._next_inspection_s = now_s + self._settings.inspect_interval_s
             self._retry_later(update, update.target, reason)
@@ -384,22 +354,15 @@ class Component:
             message = f"{summary}; check whether it restarts the updater service"
             reason = "; ".join(filter(None, (update.reason, message)))
             return self._advance_state(replace(update, reason=reason), StateOutcome.FAILED)
-        desired_target = (
-            update.previous if update.state is UpdateState.ROLLING_BACK else update.target
-        )
+        desired_target = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         if update.target.is_restart and update.state is UpdateState.APPLYING:
-            desired_target = replace(
-                desired_target, version="", payload="", release=None, config=""
-            )
+            desired_target = replace(desired_target, version="", payload="", release=None, config="")
         is_installed = update.previous.version == desired_target.version and not update.reinstalls
         if update.state is UpdateState.STAGING and is_installed:
             desired_target = replace(desired_target, version="", payload="", release=None)
         try:
             desired_target = self._gate.admit(
-                update,
-                desired_target,
-                lambda: self._measure(update.target),
-                is_soaking=self.record.soaking is not None,
+                update, desired_target, lambda: self._measure(update.target), is_soaking=self.record.soaking is not None
             )
             payload_failure = self._runner.provide_payload(update.state, desired_target)
             result = payload_failure or self._runner.change(verb, desired_target, update)
@@ -457,9 +420,7 @@ class Component:
             version=target.version, payload=target.payload, reason=reason, time_us=self._wall_us()
         )
         rejected_update = replace(
-            update,
-            reason=f"release rejected by the node: {reason}",
-            rejection_digest=self._gate.input_digest(target),
+            update, reason=f"release rejected by the node: {reason}", rejection_digest=self._gate.input_digest(target)
         )
         return self._advance_state(rejected_update, StateOutcome.FAILED)
 
@@ -468,34 +429,20 @@ class Component:
         seconds.
         """
         deferred_update = replace(update, reason=reason)
-        self._write(
-            replace(self.record, measured=self._measure(desired_target), update=deferred_update)
-        )
+        self._write(replace(self.record, measured=self._measure(desired_target), update=deferred_update))
         return TEMPFAIL_RETRY_S
 
     def _verify_change(self, update: Update, group: UpdateGroup) -> float:
         """Inspects the component after a change, and leaves the state once it is stable or waiting is pointless."""
-        desired_target = (
-            update.previous if update.state is UpdateState.ROLLING_BACK else update.target
-        )
+        desired_target = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         measurement, now_s = self._measure(desired_target), self._monotonic_s()
         self._write(replace(self.record, measured=measurement))
-        problem = (
-            self._runner.problem
-            if measurement is None
-            else describe_difference(measurement, update)
-        )
+        problem = self._runner.problem if measurement is None else describe_difference(measurement, update)
         if measurement is not None and not problem:
-            self._healthy_since_s = (
-                now_s if self._healthy_since_s is None else self._healthy_since_s
-            )
+            self._healthy_since_s = now_s if self._healthy_since_s is None else self._healthy_since_s
             if now_s - self._healthy_since_s >= self._settings.healthy_s:
-                needs_soak = update.state is UpdateState.VERIFYING and (
-                    update.target.soak_s or update.target.group
-                )
-                return self._advance_state(
-                    update, StateOutcome.DONE_SO_FAR if needs_soak else StateOutcome.DONE
-                )
+                needs_soak = update.state is UpdateState.VERIFYING and (update.target.soak_s or update.target.group)
+                return self._advance_state(update, StateOutcome.DONE_SO_FAR if needs_soak else StateOutcome.DONE)
             return CHECK_INTERVAL_S
         self._healthy_since_s = None
         reason = "; ".join(filter(None, (update.reason, problem)))
@@ -535,9 +482,7 @@ class Component:
 
     @property
     def _is_changing(self) -> bool:
-        return (
-            self.record.update is not None and self.record.update.state is not UpdateState.STAGING
-        )
+        return self.record.update is not None and self.record.update.state is not UpdateState.STAGING
 
     @property
     def _soaking_update(self) -> Update | None:
@@ -556,11 +501,7 @@ class Component:
             self._soak_monitor = SoakMonitor(self._settings, self._monotonic_s() + CHECK_INTERVAL_S)
         elif self._monotonic_s() >= self._soak_monitor.next_s:
             measurement, now_s = self._measure(update.target), self._monotonic_s()
-            problem = (
-                self._runner.problem
-                if measurement is None
-                else describe_difference(measurement, update)
-            )
+            problem = self._runner.problem if measurement is None else describe_difference(measurement, update)
             if problem:
                 self._soak_monitor.record_failure(now_s)
             else:
@@ -595,9 +536,7 @@ class Component:
         update = advance_update(update, outcome, now_us)
         soaking = record.soaking
         if soaking is not None and is_replaced_by(soaking, update, record.measured):
-            history = add_to_history(
-                record.history, advance_update(soaking, StateOutcome.UNDONE, now_us)
-            )
+            history = add_to_history(record.history, advance_update(soaking, StateOutcome.UNDONE, now_us))
             record = replace(record, soaking=None, history=history)
             update = inherit_rollback_target(soaking, update)
         self._enter_state(update, record)
@@ -636,10 +575,7 @@ class Component:
             health_ttl_s=self._settings.inspect_interval_s + HEALTH_GRACE_S,
         )
         # Also rewrite the file if it was corrupted or deleted, because the agent depends on it.
-        if (
-            record != self.record
-            or self._agent_files.file_version(RECORD_FILE) != self._record_version
-        ):
+        if record != self.record or self._agent_files.file_version(RECORD_FILE) != self._record_version:
             try:
                 with self._reserve.borrow():
                     self._agent_files.write(RECORD_FILE, encode_record(record))

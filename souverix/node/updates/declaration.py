@@ -10,13 +10,7 @@ from typing import Annotated
 
 from souverix.settings.applications import MAX_APPLICATIONS, UPDATERS, Environment
 from souverix.settings.config_files import MAX_FILES, Command
-from souverix.settings.declaration import (
-    Rule,
-    above_zero,
-    from_table,
-    max_entries,
-    one_of,
-)
+from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
 from souverix.settings.directories import overlaps
 from souverix.settings.toml_file import read_toml
 
@@ -38,19 +32,11 @@ WIPE_FILE = "wipe.json"
 is_component_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}").fullmatch
 
 ComponentName = Annotated[
-    str,
-    Rule(
-        "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit",
-        is_component_name,
-    ),
+    str, Rule("1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit", is_component_name)
 ]
 
 SecretsDirectory = Annotated[
-    str,
-    Rule(
-        "an absolute path of letters, digits, '.', '_' and '-'",
-        re.compile(r"(/[\w.-]+)*").fullmatch,
-    ),
+    str, Rule("an absolute path of letters, digits, '.', '_' and '-'", re.compile(r"(/[\w.-]+)*").fullmatch)
 ]
 
 _Seconds = Annotated[float, above_zero(86_400)]
@@ -76,9 +62,7 @@ class ComponentSettings:
     #: The hook is called again when the change is over or cancelled.
     before_change: Annotated[str, Rule("an absolute path", lambda path: path[:1] in ("", "/"))] = ""
     #: The directory that templates are rendered into. Required if the component has templates.
-    config_directory: Annotated[str, Rule("an absolute path", re.compile(r"/[^\0]+").fullmatch)] = (
-        ""
-    )
+    config_directory: Annotated[str, Rule("an absolute path", re.compile(r"/[^\0]+").fullmatch)] = ""
     #: Shell command that fails if new configuration files are invalid. Overrides the release manifest.
     validate: Command = ""
     #: Shell command that makes the component reload its configuration files. Overrides the release manifest.
@@ -95,9 +79,7 @@ class ComponentSettings:
 def _are_directories_disjoint(components: dict[str, ComponentSettings]) -> bool:
     """Returns whether each `config_directory` is disjoint from the directories of updaters and other components."""
     for name, component in components.items():
-        other_directories = [
-            other.config_directory for other_name, other in components.items() if other_name != name
-        ]
+        other_directories = [other.config_directory for other_name, other in components.items() if other_name != name]
         for other_name, other in components.items():
             directory = other.environment.get("DIRECTORY", "")
             if other_name != name or Path(component.config_directory) != Path(directory, "config"):
@@ -118,9 +100,7 @@ _DISJOINT_DIRECTORIES = Rule(
 )
 
 #: Component settings, keyed by component name.
-Components = Annotated[
-    dict[ComponentName, ComponentSettings], max_entries(16), _DISJOINT_DIRECTORIES
-]
+Components = Annotated[dict[ComponentName, ComponentSettings], max_entries(16), _DISJOINT_DIRECTORIES]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,11 +111,7 @@ class ApplicationSettings:
     updaters: tuple[Annotated[str, one_of(*UPDATERS)], ...] = ()
     #: Parent directory of all applications. Must be writable only by root or the updater service's user.
     directory: Annotated[
-        str,
-        Rule(
-            "an absolute path of letters, digits, '.', '_' and '-'",
-            re.compile(r"(/[\w.-]+)+").fullmatch,
-        ),
+        str, Rule("an absolute path of letters, digits, '.', '_' and '-'", re.compile(r"(/[\w.-]+)+").fullmatch)
     ] = "/srv/souverix"
     #: Interval between inspections of each application.
     inspect_interval_s: _Seconds = 30.0
@@ -169,11 +145,7 @@ def read_service_settings(settings_file: Path) -> UpdaterServiceSettings:
     try:
         return from_table(
             UpdaterServiceSettings,
-            {
-                setting.name: table[setting.name]
-                for setting in fields(UpdaterServiceSettings)
-                if setting.name in table
-            },
+            {setting.name: table[setting.name] for setting in fields(UpdaterServiceSettings) if setting.name in table},
         )
     except ValueError as error:
         raise ValueError(f"{settings_file}: {error}") from error

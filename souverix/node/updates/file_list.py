@@ -47,22 +47,14 @@ class FileChecker:
     def find_corruption(self, files: FileList) -> str:
         """Describes the first corrupt file, or returns an empty string. Raises ValueError if the check itself fails."""
         if self._monotonic_s() - self._read_all_s >= READ_ALL_INTERVAL_S:
-            self._read_all_s, self._intact_fingerprints, self._changed = (
-                self._monotonic_s(),
-                set(),
-                None,
-            )
+            self._read_all_s, self._intact_fingerprints, self._changed = (self._monotonic_s(), set(), None)
         intact_fingerprints: set[int] = set()
         try:
             with open(files.path, "rb") as lines:
                 entries = (line.removesuffix(b"\n") for line in lines if not line.startswith(b"#"))
                 root = os.fsencode(files.root)
                 return next(
-                    filter(
-                        None,
-                        (self._check_entry(root, entry, intact_fingerprints) for entry in entries),
-                    ),
-                    "",
+                    filter(None, (self._check_entry(root, entry, intact_fingerprints) for entry in entries)), ""
                 )
         except OSError as error:
             raise ValueError(f"failed to check the installed files: {error}") from error
@@ -79,9 +71,7 @@ class FileChecker:
             name = re.sub(rb"\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), name)
         name, _, link_target = name.partition(b"//")
         try:
-            problem = self._check_file(
-                b"%s/%s" % (root, name), kind, link_target, intact_fingerprints
-            )
+            problem = self._check_file(b"%s/%s" % (root, name), kind, link_target, intact_fingerprints)
         except (FileNotFoundError, NotADirectoryError):
             problem = "is missing"
         except OSError as error:
@@ -90,9 +80,7 @@ class FileChecker:
             problem = f"cannot be read: {error.strerror}"
         return problem and f"{name.removeprefix(b'./').decode(errors='replace')} {problem}"
 
-    def _check_file(
-        self, path: bytes, kind: bytes, link_target: bytes, intact_fingerprints: set[int]
-    ) -> str:
+    def _check_file(self, path: bytes, kind: bytes, link_target: bytes, intact_fingerprints: set[int]) -> str:
         file_stat = os.lstat(path)
         if kind == b"link":
             is_same = stat.S_ISLNK(file_stat.st_mode) and os.readlink(path) == link_target
@@ -101,12 +89,8 @@ class FileChecker:
             return "is not a regular file"
         if kind == b"executable":
             return "" if file_stat.st_mode & 0o111 else "is not executable"
-        fingerprint = hash(
-            (kind, file_stat.st_dev, file_stat.st_ino, file_stat.st_size, file_stat.st_ctime_ns)
-        )
-        if fingerprint == self._changed or (
-            fingerprint not in self._intact_fingerprints and _hash_file(path) != kind
-        ):
+        fingerprint = hash((kind, file_stat.st_dev, file_stat.st_ino, file_stat.st_size, file_stat.st_ctime_ns))
+        if fingerprint == self._changed or (fingerprint not in self._intact_fingerprints and _hash_file(path) != kind):
             self._changed = fingerprint
             return "was changed"
         intact_fingerprints.add(fingerprint)

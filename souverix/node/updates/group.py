@@ -46,9 +46,7 @@ class UpdateGroup:
         self._name, self._update, self._attempt = name, update, update.target.attempt
         order = update.target.group if name in update.target.group else (name,)
         self._earlier_members = order[: order.index(name)]
-        self._other_members = {
-            peer: members[peer] for peer in order if peer != name and peer in members
-        }
+        self._other_members = {peer: members[peer] for peer in order if peer != name and peer in members}
         #: Each other member's latest update that shares a rollout attempt with this update. Members that needed no
         #: update are absent.
         self._member_updates = self._find_latest_updates(
@@ -107,9 +105,7 @@ class UpdateGroup:
     def find_member_failure(self) -> Update | None:
         """If another member has failed, returns this update annotated with that failure. Otherwise returns None."""
         # A member that needed no update in this attempt can still fail the soak of an earlier one.
-        related_updates = self._find_latest_updates(
-            lambda other: other.target.attempt in self._update.attempts
-        )
+        related_updates = self._find_latest_updates(lambda other: other.target.attempt in self._update.attempts)
         for name, update in (related_updates | self._member_updates).items():
             if not (update.has_passed_verification or update.state in _STARTING_STATES):
                 reason = update.reason if update.fails_with else f"{name} failed: {update.reason}"
@@ -141,17 +137,8 @@ class UpdateGroup:
 
     def run_before_change_hooks(self) -> str:
         """Runs the before-change hooks of the other staged members. Returns the first reason to postpone, if any."""
-        staged_names = (
-            name
-            for name, update in self._member_updates.items()
-            if update.state is UpdateState.STAGING
-        )
-        return next(
-            filter(
-                None, (self._other_members[name].run_before_change_hook() for name in staged_names)
-            ),
-            "",
-        )
+        staged_names = (name for name, update in self._member_updates.items() if update.state is UpdateState.STAGING)
+        return next(filter(None, (self._other_members[name].run_before_change_hook() for name in staged_names)), "")
 
     @property
     def can_roll_back(self) -> bool:
@@ -161,12 +148,8 @@ class UpdateGroup:
         """
         return not any(
             update.state in _ACTIVE_STATES
-            or (
-                update.state is UpdateState.ROLLING_BACK
-                and not self._other_members[name].is_verb_done
-            )
+            or (update.state is UpdateState.ROLLING_BACK and not self._other_members[name].is_verb_done)
             for name, update in self._member_updates.items()
             # Ignore members with a different group order, which could otherwise deadlock.
-            if name not in self._earlier_members
-            and update.target.group == self._update.target.group
+            if name not in self._earlier_members and update.target.group == self._update.target.group
         )

@@ -76,9 +76,7 @@ class _DownloadedBlobs:
         try:
             return self._files.open(digest.removeprefix("sha256:"))
         except OSError as error:
-            raise PayloadUnusable(
-                f"image blob {digest} is not available on the node: {error.strerror}"
-            ) from error
+            raise PayloadUnusable(f"image blob {digest} is not available on the node: {error.strerror}") from error
 
     def _discard_corrupt(self, digest: str) -> PayloadUnusable:
         self._files.remove(digest.removeprefix("sha256:"))
@@ -103,20 +101,13 @@ def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, pa
     blobs = _DownloadedBlobs(files)
     image = oci.resolve_image(digest, oci_architecture(os.uname().machine), blobs.read)
     if image.id != image_id:
-        raise oci.InvalidImage(
-            f"the image ID of {digest} on {image.architecture} is {image.id}, expected {image_id}"
-        )
+        raise oci.InvalidImage(f"the image ID of {digest} on {image.architecture} is {image.id}, expected {image_id}")
     manifest = image.manifest
     if manifest.digest != manifest_digest:
         raise oci.InvalidImage(
-            f"the manifest of {digest} on {image.architecture} is {manifest.digest}, expected "
-            f"{manifest_digest}"
+            f"the manifest of {digest} on {image.architecture} is {manifest.digest}, expected {manifest_digest}"
         )
-    entry = {
-        "mediaType": manifest.media_type,
-        "digest": manifest.digest,
-        "size": manifest.size_bytes,
-    }
+    entry = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size_bytes}
     documents = {
         "oci-layout": {"imageLayoutVersion": "1.0.0"},
         "index.json": {"schemaVersion": 2, "manifests": [entry]},

@@ -114,9 +114,7 @@ class Installation:
                 yield f"the application is installed with a different {name}; remove it first"
         if current.updater == PURGED and os.path.lexists(self._directory):
             yield f"{self._directory} already exists and is not managed by Souverix"
-        other_names = [
-            name for name in self._application_settings.list_added() if name != self._name
-        ]
+        other_names = [name for name in self._application_settings.list_added() if name != self._name]
         if len(other_names) >= MAX_APPLICATIONS:
             yield f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an application first"
         for name in other_names if unit else ():
@@ -127,12 +125,10 @@ class Installation:
         for name, component in self._service_settings.components.items():
             if unit and component.environment.get("UNIT") in (unit, unit.removesuffix(".service")):
                 yield f"unit {unit} is already used by {name}"
-            for path in filter(
-                None, (component.environment.get("DIRECTORY"), component.config_directory)
-            ):
-                if directory.is_relative_to(
-                    other_directory := Path(path).resolve()
-                ) or other_directory.is_relative_to(directory):
+            for path in filter(None, (component.environment.get("DIRECTORY"), component.config_directory)):
+                if directory.is_relative_to(other_directory := Path(path).resolve()) or other_directory.is_relative_to(
+                    directory
+                ):
                     yield f"{self._directory} overlaps with {path}, which is used by {name}"
 
     def remove(self, work_dir: Path, *, purge: bool) -> CallResult:
@@ -152,13 +148,7 @@ class Installation:
                 "SOUVERIX_DIR": str(work_dir),
                 "SOUVERIX_PURGE": "1" * purge,
             }
-            result = run_updater(
-                settings.program,
-                "remove",
-                environment,
-                work_dir,
-                settings.verb_timeout_s,
-            )
+            result = run_updater(settings.program, "remove", environment, work_dir, settings.verb_timeout_s)
             if result.exit_code:
                 return result
         for path in self._directory.iterdir():

@@ -43,8 +43,6 @@ def parse_successions(content: bytes) -> tuple[str, ...]:
         documents = json.loads(content)
     except RecursionError as error:
         raise ValueError("the JSON is nested too deeply") from error
-    if not isinstance(documents, list) or not all(
-        isinstance(document, str) for document in documents
-    ):
+    if not isinstance(documents, list) or not all(isinstance(document, str) for document in documents):
         raise ValueError("expected a list of signer pin updates")
     return tuple(documents)

@@ -201,11 +201,7 @@ class MeasuredFiles:
         if self.changed_paths:
             return f"{self.changed_paths[0]} was modified after it was rendered"
         is_same = labels is None or select_labels(self.label_names, labels) == self.labels
-        return (
-            ""
-            if is_same and not self.is_stale
-            else "the rendered configuration files are out of date"
-        )
+        return "" if is_same and not self.is_stale else "the rendered configuration files are out of date"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,9 +234,7 @@ class Measurement:
 
     def has_config(self, target: Target) -> bool:
         """Returns whether the configuration and rendered files match the target. A restart ignores rendered files."""
-        differs = (
-            self.files and not target.is_restart and self.files.describe_difference(target.labels)
-        )
+        differs = self.files and not target.is_restart and self.files.describe_difference(target.labels)
         return target.config in ("", self.config) and not differs
 
     def has_release(self, target: Target) -> bool:
@@ -321,9 +315,7 @@ class Update:
     @property
     def irreversible_reason(self) -> str:
         """Why the update must not be rolled back once applied, or empty if rollback is allowed."""
-        return (
-            "" if self.target.version == self.previous.version else self.target.irreversible_reason
-        )
+        return "" if self.target.version == self.previous.version else self.target.irreversible_reason
 
     @property
     def is_first_config(self) -> bool:
@@ -334,19 +326,12 @@ class Update:
     def has_passed_verification(self) -> bool:
         """Whether the update passed verification and has not failed since."""
         is_replaced = self.state is UpdateState.UNDONE and self.soak_start_us != 0
-        return is_replaced or self.state in (
-            UpdateState.SOAKING,
-            UpdateState.COMMITTING,
-            UpdateState.SUCCEEDED,
-        )
+        return is_replaced or self.state in (UpdateState.SOAKING, UpdateState.COMMITTING, UpdateState.SUCCEEDED)
 
     def summary(self) -> Update:
         """Returns a compact copy for the history, without configurations and signatures."""
         labels = select_labels(self.label_names, self.target.labels) or None
-        target, previous_target = (
-            replace(self.target, labels=labels, irreversible_versions={}),
-            self.previous,
-        )
+        target, previous_target = (replace(self.target, labels=labels, irreversible_versions={}), self.previous)
         release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
             self,
@@ -453,10 +438,7 @@ class ComponentRecord:
 
         def is_attempt_at_target(update: Update) -> bool:
             attempted_target = update.target
-            if update.satisfied_target == target.key and target.attempt in (
-                "",
-                attempted_target.attempt,
-            ):
+            if update.satisfied_target == target.key and target.attempt in ("", attempted_target.attempt):
                 return True
             if target.attempt:
                 is_same_attempt = attempted_target.attempt == target.attempt
@@ -469,12 +451,7 @@ class ComponentRecord:
             )
 
         return next(
-            (
-                entry
-                for entry in self.history
-                if is_attempt_at_target(entry) and entry.has_same_labels(target)
-            ),
-            None,
+            (entry for entry in self.history if is_attempt_at_target(entry) and entry.has_same_labels(target)), None
         )
 
 
@@ -496,9 +473,7 @@ def add_to_history(history: tuple[Update, ...], update: Update) -> tuple[Update,
     retained_targets = get_retained_releases(history)
 
     def compact(target: Target) -> Target:
-        if target.release is None or any(
-            target is retained_target for retained_target in retained_targets
-        ):
+        if target.release is None or any(target is retained_target for retained_target in retained_targets):
             return target
         return replace(target, release=replace(target.release, payloads=()))
 

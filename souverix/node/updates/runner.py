@@ -87,9 +87,7 @@ class UpdaterRunner:
         """Returns whether the component has secrets that must be kept off the disk of a TPM-backed node."""
         if not self._secrets.is_in_tpm:
             return False
-        targets = [
-            version for update in record.updates for version in (update.target, update.previous)
-        ]
+        targets = [version for update in record.updates for version in (update.target, update.previous)]
         configs = [source.config for source in (target, record.measured, *targets) if source]
         # An update that failed before TPM migration may have left secrets on disk.
         if not self._has_checked_disk:
@@ -151,9 +149,7 @@ class UpdaterRunner:
             return replace(measurement, values=measurement.values | {"secrets_on_disk": str(file)})
         return measurement
 
-    def measure(
-        self, expected: Target, target: Target, record: ComponentRecord
-    ) -> Measurement | None:
+    def measure(self, expected: Target, target: Target, record: ComponentRecord) -> Measurement | None:
         """Inspects the component, whose expected state is `expected`. Returns None and sets `problem` on failure."""
         result = self._run_verb("inspect", target, record.update, INSPECT_TIMEOUT_S)
         measurement, problem = None, result.reason
@@ -166,9 +162,7 @@ class UpdaterRunner:
                 self._move_secrets(secret_file, files)
                 if files:
                     inspection = files.measure(inspection, result.release_directory, record)
-                measurement = self._flag_secrets_on_disk(
-                    replace(inspection, config=config), secret_file
-                )
+                measurement = self._flag_secrets_on_disk(replace(inspection, config=config), secret_file)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
@@ -179,9 +173,7 @@ class UpdaterRunner:
 
     def _parse_inspection(self, result: CallResult) -> Measurement:
         masker = cache(self._secrets.create_masker)  # Most inspections have no text to mask.
-        return parse_inspection(
-            result.output, self._file_checker, lambda text: text and masker()(text)
-        )
+        return parse_inspection(result.output, self._file_checker, lambda text: text and masker()(text))
 
     def _encrypt_secrets(
         self, measurement: Measurement, expected_target: Target, record: ComponentRecord
@@ -195,9 +187,7 @@ class UpdaterRunner:
         known_configs = [expected_target.config, last_measured.config if last_measured else ""]
         for update in filter(None, (record.update, record.soaking)):
             known_configs += [update.target.config, update.previous.config]
-        return replace(
-            measurement, config=self._secrets.encrypt_config(measurement.config, known_configs)
-        )
+        return replace(measurement, config=self._secrets.encrypt_config(measurement.config, known_configs))
 
     def provide_payload(self, state: UpdateState, desired: Target) -> CallResult | None:
         """Makes the target's payload available to the updater. Returns a failed result if the verb cannot run.
@@ -208,10 +198,7 @@ class UpdaterRunner:
         self.label_names = ()
         if not desired.payload:
             if state is UpdateState.STAGING and desired.version and desired.requires_content:
-                return CallResult(
-                    EXIT_REJECTED,
-                    "an artifact is required, but none is registered for this version",
-                )
+                return CallResult(EXIT_REJECTED, "an artifact is required, but none is registered for this version")
             return None
         if state is not UpdateState.STAGING:
             if not self._work.payload_file(desired).exists():
@@ -250,9 +237,7 @@ class UpdaterRunner:
             extra_env.pop("SOUVERIX_RELOAD", None)
         # Roll back the release even if its configuration files could not be restored.
         if not result.exit_code or update.state is UpdateState.ROLLING_BACK:
-            verb_result = self._run_verb(
-                verb, desired, update, self._settings.verb_timeout_s, extra_env
-            )
+            verb_result = self._run_verb(verb, desired, update, self._settings.verb_timeout_s, extra_env)
             result = result if result.exit_code else verb_result
         if update.state is UpdateState.STAGING and not (result.exit_code or desired.is_restart):
             try:
@@ -262,9 +247,7 @@ class UpdaterRunner:
         self._agent_files.remove(RUNNING_FILE)
         return result
 
-    def _get_config_files(
-        self, release_dir: Path | None = None, config: str = ""
-    ) -> ConfigFiles | None:
+    def _get_config_files(self, release_dir: Path | None = None, config: str = "") -> ConfigFiles | None:
         """Returns the rendered files, or None if the component never had templates or a manifest. Raises ValueError."""
         has_manifest = release_dir is not None and os.path.lexists(release_dir / MANIFEST_FILE)
         if not (has_manifest or f'"{FILES_KEY}":' in config or self._work.generations.exists()):
@@ -275,11 +258,7 @@ class UpdaterRunner:
         return ConfigFiles(self._settings, self._work.generations, self._work.secret_directory)
 
     def _stage_files(
-        self,
-        desired_target: Target,
-        update: Update,
-        release_dir: Path | None,
-        extra_env: Mapping[str, str],
+        self, desired_target: Target, update: Update, release_dir: Path | None, extra_env: Mapping[str, str]
     ) -> CallResult:
         """Renders the configuration files for the staged or active release. Raises ValueError or SecretUnreadable."""
         config = desired_target.config or update.previous.config
@@ -292,28 +271,20 @@ class UpdaterRunner:
                 return replace(inspect_result, exit_code=EXIT_TEMPFAIL)
             release_dir = inspect_result.release_directory
             if release_dir and (damage := self._parse_inspection(inspect_result).damage):
-                raise ValueError(
-                    f"the installed release is corrupt and must be reinstalled: {damage}"
-                )
+                raise ValueError(f"the installed release is corrupt and must be reinstalled: {damage}")
 
         def run(script: Path, directory: Path, variables: dict[str, str]) -> CallResult:
             settings, component_env = self._settings, {"SOUVERIX_COMPONENT": self._name}
             environment = {**settings.environment, **component_env, **extra_env, **variables}
-            script_result = run_updater(
-                Path("sh"), str(script), environment, directory, settings.verb_timeout_s
-            )
+            script_result = run_updater(Path("sh"), str(script), environment, directory, settings.verb_timeout_s)
             return replace(script_result, output=self._secrets.mask(script_result.output))
 
         config = self._secrets.decrypt_config(config)
-        result = files.stage(
-            desired_target, update, release_dir, config, run, is_pinned=self._gate.is_pinned
-        )
+        result = files.stage(desired_target, update, release_dir, config, run, is_pinned=self._gate.is_pinned)
         self.label_names = files.label_names
         return result
 
-    def _write_files(
-        self, desired_target: Target, update: Update, extra_env: dict[str, str]
-    ) -> CallResult:
+    def _write_files(self, desired_target: Target, update: Update, extra_env: dict[str, str]) -> CallResult:
         """Writes the configuration files for `apply` or `rollback`, and adds the related variables to `extra_env`."""
         try:
             if files := self._get_config_files():
@@ -345,11 +316,7 @@ class UpdaterRunner:
         """
         if not self.has_hook():
             return ""
-        environment = {
-            **self._settings.environment,
-            "SOUVERIX_COMPONENT": self._name,
-            "SOUVERIX_VERSION": version,
-        }
+        environment = {**self._settings.environment, "SOUVERIX_COMPONENT": self._name, "SOUVERIX_VERSION": version}
         hook, directory = Path(self._settings.before_change), self._work.updater_directory()
         result = run_updater(hook, verb, environment, directory, INSPECT_TIMEOUT_S)
         result = replace(result, output=self._secrets.mask(result.output))
@@ -380,9 +347,7 @@ class UpdaterRunner:
             "SOUVERIX_CONFIG": str(self._work.config_file) if desired_target.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(BUILTIN_UPDATERS_DIR),
-            **content_variables(
-                verb, desired_target, self._gate.with_trusted_digest(update, desired_target)
-            ),
+            **content_variables(verb, desired_target, self._gate.with_trusted_digest(update, desired_target)),
             **extra_env,
         }
         if secret_directory := self._work.secret_directory:

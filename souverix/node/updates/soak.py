@@ -70,9 +70,7 @@ class SoakMonitor:
         remaining_s = update.target.soak_s - update.soaked_s
         delay_s = max(RECHECK_INTERVAL_S, remaining_s - self._unsaved_s)
         self.next_s = now_s + min(delay_s, SOAK_INTERVAL_S, self._settings.inspect_interval_s)
-        if remaining_s <= 0 or self._unsaved_s < min(
-            remaining_s, update.target.soak_s / 10, MAX_UNSAVED_S
-        ):
+        if remaining_s <= 0 or self._unsaved_s < min(remaining_s, update.target.soak_s / 10, MAX_UNSAVED_S):
             return update
         saved_s, self._unsaved_s = self._unsaved_s, 0.0
         return replace(update, soaked_s=update.soaked_s + saved_s)
@@ -81,9 +79,7 @@ class SoakMonitor:
 def is_replaced_by(soaking: Update, new_update: Update, measured: Measurement | None) -> bool:
     """Returns whether `new_update` supersedes an earlier update that is still in its soak period."""
     if new_update.state is not UpdateState.COMMITTING:
-        is_permanent = new_update.state is UpdateState.STUCK and bool(
-            new_update.irreversible_reason
-        )
+        is_permanent = new_update.state is UpdateState.STUCK and bool(new_update.irreversible_reason)
         return is_permanent or new_update.state is UpdateState.SOAKING
     unlabelled_target = replace(soaking.target, labels=None)
     is_active = soaking.changes_release or (measured and measured.matches(unlabelled_target))
@@ -95,19 +91,13 @@ def inherit_rollback_target(soaking: Update, new_update: Update) -> Update:
 
     If both updates use the same release, that release has not completed a soak yet and is not a safe rollback target.
     """
-    if (
-        new_update.state is not UpdateState.SOAKING
-        or new_update.changes_release
-        or find_rollback_blocker(soaking)
-    ):
+    if new_update.state is not UpdateState.SOAKING or new_update.changes_release or find_rollback_blocker(soaking):
         return new_update
     group = tuple(dict.fromkeys((*soaking.target.group, *new_update.target.group)))
     return replace(
         new_update,
         target=replace(new_update.target, group=group),
-        rollout_attempts=tuple(dict.fromkeys((*soaking.attempts, *new_update.attempts)))[
-            -MAX_HISTORY:
-        ],
+        rollout_attempts=tuple(dict.fromkeys((*soaking.attempts, *new_update.attempts)))[-MAX_HISTORY:],
         previous=soaking.previous,
         previous_digest=soaking.previous_digest,
         reinstalls=soaking.reinstalls,
@@ -115,9 +105,7 @@ def inherit_rollback_target(soaking: Update, new_update: Update) -> Update:
     )
 
 
-def attach_soak_to_target(
-    soaking: Update | None, target: Target, measured: Measurement | None
-) -> Update | None:
+def attach_soak_to_target(soaking: Update | None, target: Target, measured: Measurement | None) -> Update | None:
     """Associates the soaking update with a later target that is already satisfied and needs no update of its own.
 
     The soak is then reported under that target's rollout attempt, but remains in its original update group.

@@ -34,9 +34,7 @@ class StateOutcome(StrEnum):
 
 
 TRANSITIONS: Final[Transitions[UpdateState, StateOutcome]] = {
-    (UpdateState.STAGING, StateOutcome.DONE): Transition(
-        UpdateState.APPLYING, "the update is staged"
-    ),
+    (UpdateState.STAGING, StateOutcome.DONE): Transition(UpdateState.APPLYING, "the update is staged"),
     (UpdateState.STAGING, StateOutcome.FAILED): Transition(
         UpdateState.FAILED, "nothing was changed, so no rollback is needed"
     ),
@@ -44,8 +42,7 @@ TRANSITIONS: Final[Transitions[UpdateState, StateOutcome]] = {
         UpdateState.UNDONE, "the change keeps being reverted on the node; retrying within an hour"
     ),
     (UpdateState.APPLYING, StateOutcome.DONE): Transition(
-        UpdateState.VERIFYING,
-        "the component must be inspected to confirm that the update succeeded",
+        UpdateState.VERIFYING, "the component must be inspected to confirm that the update succeeded"
     ),
     (UpdateState.APPLYING, StateOutcome.FAILED): Transition(
         UpdateState.ROLLING_BACK, "the component may be partially changed"
@@ -91,11 +88,5 @@ VERBS = {
 }
 
 FINAL_STATES = frozenset(
-    {
-        UpdateState.SUCCEEDED,
-        UpdateState.ROLLED_BACK,
-        UpdateState.FAILED,
-        UpdateState.STUCK,
-        UpdateState.UNDONE,
-    }
+    {UpdateState.SUCCEEDED, UpdateState.ROLLED_BACK, UpdateState.FAILED, UpdateState.STUCK, UpdateState.UNDONE}
 )

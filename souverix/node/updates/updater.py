@@ -110,11 +110,7 @@ def error_to_result(error: Exception) -> CallResult:
 
 
 def run_updater(
-    program: Path,
-    verb: str,
-    environment: Mapping[str, str],
-    directory: Path,
-    timeout_s: float,
+    program: Path, verb: str, environment: Mapping[str, str], directory: Path, timeout_s: float
 ) -> CallResult:
     """Runs an updater and waits for it to exit.
 
@@ -140,9 +136,7 @@ def run_updater(
             )
         except OSError as error:
             reason = f"failed to run {program}: {error.strerror}"
-            return CallResult(
-                EXIT_TEMPFAIL if error.errno in _TRANSIENT_ERRNOS else EXIT_REJECTED, reason
-            )
+            return CallResult(EXIT_TEMPFAIL if error.errno in _TRANSIENT_ERRNOS else EXIT_REJECTED, reason)
         exit_code, deadline_s = TIMED_OUT, time.monotonic() + timeout_s
         try:
             while exit_code == TIMED_OUT and time.monotonic() < deadline_s:
@@ -168,9 +162,7 @@ def _output_file() -> Iterator[IO[bytes]]:
         yield output
         descriptor = os.open(f"/proc/self/fd/{output.fileno()}", os.O_WRONLY)
     if _has_writer(descriptor):
-        threading.Thread(
-            target=_limit_output_size, args=(descriptor,), name="output", daemon=True
-        ).start()
+        threading.Thread(target=_limit_output_size, args=(descriptor,), name="output", daemon=True).start()
     else:
         os.close(descriptor)
 
@@ -252,9 +244,7 @@ def _terminate(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def parse_inspection(
-    output: str, checker: FileChecker, mask: Callable[[str], str] = str
-) -> Measurement:
+def parse_inspection(output: str, checker: FileChecker, mask: Callable[[str], str] = str) -> Measurement:
     """Parses the output of `inspect`. Lines that are not of the form `name=value` are ignored.
 
     `mask` redacts secrets from free text. It runs before truncation, because a partial secret would not be recognized.
@@ -270,9 +260,7 @@ def parse_inspection(
     }
     digest, damage = fields.get("digest", "").strip(), ""
     if "file_list" in fields:
-        damage = checker.find_corruption(
-            FileList(fields["file_list"], fields.get("file_root", "/"))
-        )
+        damage = checker.find_corruption(FileList(fields["file_list"], fields.get("file_root", "/")))
     if damage and fields.get("file_changes") == "allowed":
         digest, damage = "", ""
     damage = damage or mask(fields.get("damage", "").strip())
@@ -295,9 +283,7 @@ def parse_inspection(
             raise ValueError(f"the file is larger than {MAX_CONFIG_BYTES} bytes")
         return replace(measurement, config=canonical_object(data))
     except ValueError as error:
-        return replace(
-            measurement, health="failed", reason=mask(f"{config_file} is corrupt: {error}")
-        )
+        return replace(measurement, health="failed", reason=mask(f"{config_file} is corrupt: {error}"))
 
 
 def _read_config_file(file: Path) -> bytes | None:

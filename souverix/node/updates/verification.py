@@ -95,10 +95,7 @@ class _Ledger:
 
     def finalize(self) -> _Ledger:
         """Returns the ledger with the current update finalized. A rolled-back release does not count as having run."""
-        if (
-            not (self.change and self.change.is_applied)
-            or self.change.proof.grade is VerificationGrade.NONE
-        ):
+        if not (self.change and self.change.is_applied) or self.change.proof.grade is VerificationGrade.NONE:
             return replace(self, change=None)
         proof = self.change.proof
         others = (other for other in self.recent if other.identity != proof.identity)
@@ -132,9 +129,7 @@ class ReleaseGate:
         self._pins = EffectivePins()
         self._key_digests: tuple[str, ...] = ()
         #: The latest rejection, cleared when a release is accepted.
-        self.rejection: ReleaseRejection | None = (
-            last_verification.refusal if last_verification else None
-        )
+        self.rejection: ReleaseRejection | None = last_verification.refusal if last_verification else None
         self._versions: object = None
         #: When to retry after a verifier failure.
         self._retry_s = math.inf
@@ -215,10 +210,7 @@ class ReleaseGate:
         if update is None or not self._pins.is_pinned:
             return update
         change = self._ledger.change
-        return replace(
-            update,
-            previous_digest=change.previous_digest if change and desired_target.version else "",
-        )
+        return replace(update, previous_digest=change.previous_digest if change and desired_target.version else "")
 
     def is_signed(self, target: Target) -> bool:
         """Returns whether the target is verified or needs no verification, so that the updater may read its payload."""
@@ -231,13 +223,10 @@ class ReleaseGate:
 
         This covers signers that were pinned, and signatures that arrived, after the installation.
         """
-        is_installed = measured is not None and (measured.version, measured.digest) == (
-            target.version,
-            target.payload,
-        )
-        if not (
-            self._pins.is_pinned and target.payload and is_installed
-        ) or self._verified_inputs == self.input_digest(target):
+        is_installed = measured is not None and (measured.version, measured.digest) == (target.version, target.payload)
+        if not (self._pins.is_pinned and target.payload and is_installed) or self._verified_inputs == self.input_digest(
+            target
+        ):
             return
         with contextlib.suppress(VerificationUnavailable):
             proof, self._verified_inputs = self._verify(target).proof, self.input_digest(target)
@@ -254,9 +243,7 @@ class ReleaseGate:
         ledger = self._ledger.finalize()
         if not self._pins.is_pinned:
             return Verification(pins=self._pins)
-        report = Verification(
-            pins=self._pins, highest_counter=ledger.highest_counter, refusal=self.rejection
-        )
+        report = Verification(pins=self._pins, highest_counter=ledger.highest_counter, refusal=self.rejection)
         if measured is None or self._pins.problem:
             return replace(report, grade=VerificationGrade.UNSPECIFIED)
         proofs = [
@@ -266,14 +253,8 @@ class ReleaseGate:
         ]
         for proof in proofs:
             if measured.digest == (proof.image_id or proof.payload):
-                return replace(
-                    report, grade=proof.grade, signer=proof.signer, counter=proof.counter
-                )
-        return (
-            replace(report, grade=VerificationGrade.UNSPECIFIED)
-            if proofs and not measured.digest
-            else report
-        )
+                return replace(report, grade=proof.grade, signer=proof.signer, counter=proof.counter)
+        return replace(report, grade=VerificationGrade.UNSPECIFIED) if proofs and not measured.digest else report
 
     def _admit_for_staging(
         self, update: Update, desired_target: Target, measure: Callable[[], Measurement | None]
@@ -294,13 +275,9 @@ class ReleaseGate:
             raise ReleaseRejected(reason[:MAX_REASON_CHARS])
         measurement = measure()
         if measurement is None:
-            raise VerificationUnavailable(
-                "failed to inspect the component, so the rollback target is unknown"
-            )
+            raise VerificationUnavailable("failed to inspect the component, so the rollback target is unknown")
         change = _PendingChange(
-            proof=response.proof,
-            previous_version=measurement.version,
-            previous_digest=measurement.digest,
+            proof=response.proof, previous_version=measurement.version, previous_digest=measurement.digest
         )
         self._write(replace(self._ledger.finalize(), change=change))
         self.rejection = None
@@ -318,14 +295,10 @@ class ReleaseGate:
         if change.previous_digest:
             # An unsigned manifest could list different layers for the same image ID.
             is_content_trusted = is_verified or not desired_target.image_id
-            has_run = (
-                is_content_trusted and desired_target.installed_digest == change.previous_digest
-            )
+            has_run = is_content_trusted and desired_target.installed_digest == change.previous_digest
         else:
             has_run = is_verified
-        trusted_target = (
-            desired_target if has_run else replace(desired_target, payload="", release=None)
-        )
+        trusted_target = desired_target if has_run else replace(desired_target, payload="", release=None)
         return _with_required_content(trusted_target)
 
     def _verify(self, target: Target | None) -> VerifierResponse:
@@ -364,14 +337,9 @@ class ReleaseGate:
             succession for succession in response.followed if succession not in accepted_successions
         ]:
             try:
-                self._store(
-                    self._accepted_file,
-                    encode_successions((*accepted_successions, *new_successions)),
-                )
+                self._store(self._accepted_file, encode_successions((*accepted_successions, *new_successions)))
             except OSError as error:
-                raise VerificationUnavailable(
-                    f"failed to store a signer pin update: {error.strerror}"
-                ) from error
+                raise VerificationUnavailable(f"failed to store a signer pin update: {error.strerror}") from error
         if self.is_application and not response.pins.is_pinned:
             refusal = f"no signer is pinned for {self._component}"
             return replace(response, pins=replace(response.pins, is_pinned=True), refusal=refusal)

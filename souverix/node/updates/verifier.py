@@ -36,11 +36,7 @@ from souverix.trust.evidence.envelopes import (
 )
 from souverix.trust.evidence.keys import PublicKey, is_valid_signature
 from souverix.trust.evidence.pins import MAX_SUCCESSIONS, Pins, apply_successions, read_pins
-from souverix.trust.evidence.release_statements import (
-    RELEASE_TYPE,
-    ReleaseStatement,
-    read_release_statement,
-)
+from souverix.trust.evidence.release_statements import RELEASE_TYPE, ReleaseStatement, read_release_statement
 
 MAX_DOCUMENTS = 32
 """Maximum number of signed documents checked per release. Valid artifacts have fewer."""
@@ -71,10 +67,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
         generation=pins.generation,
         requires_statement=pins.requires_statement(request.component),
     )
-    keys = {
-        name: _compute_key_digest(key)
-        for name, key in pins.get_signing_keys(request.component).items()
-    }
+    keys = {name: _compute_key_digest(key) for name, key in pins.get_signing_keys(request.component).items()}
     result = VerifierResponse(
         pins=effective_pins,
         followed=tuple(succession.decode() for succession in applied_successions),
@@ -129,9 +122,7 @@ def _read_hardware_model() -> str:
     return ""
 
 
-def _verify_signatures(
-    request: VerifierRequest, target: Target, release: Release, pins: Pins
-) -> ReleaseProof:
+def _verify_signatures(request: VerifierRequest, target: Target, release: Release, pins: Pins) -> ReleaseProof:
     """Returns the strongest available proof for a release. Raises `_Rejected`."""
     component, keys = request.component, pins.get_signing_keys(request.component)
     documents = list(_decode_documents(release))
@@ -141,17 +132,9 @@ def _verify_signatures(
     statements = _find_statements(documents, release.digest, keys)
     for signer, statement in sorted(statements, key=lambda entry: -entry[1].counter):
         if (statement.component, statement.version) != (component, target.version):
-            reason = (
-                reason
-                or f"{signer} signed this artifact as {statement.component} {statement.version}"
-            )
+            reason = reason or f"{signer} signed this artifact as {statement.component} {statement.version}"
         elif has_run or max(statement.counter, statement.rollback_from) >= request.highest_counter:
-            return replace(
-                ungraded_proof,
-                grade=VerificationGrade.STATEMENT,
-                signer=signer,
-                counter=statement.counter,
-            )
+            return replace(ungraded_proof, grade=VerificationGrade.STATEMENT, signer=signer, counter=statement.counter)
         else:
             reason = (
                 f"downgrade not allowed: release counter {statement.counter} is below "
@@ -179,9 +162,7 @@ def _find_statements(
     for document in documents:
         with contextlib.suppress(ValueError):
             envelope = read_envelope(document)
-            for signer in [
-                name for name, key in keys.items() if is_envelope_signed_by(envelope, key)
-            ]:
+            for signer in [name for name, key in keys.items() if is_envelope_signed_by(envelope, key)]:
                 statement = read_statement(envelope)
                 is_about_digest = digest.removeprefix("sha256:") in statement.subjects
                 if is_about_digest and statement.predicate_type == RELEASE_TYPE:
@@ -195,9 +176,7 @@ def _signs_digest(document: bytes, digest: str, key: PublicKey) -> bool:
             case {"messageSignature": {"signature": str(signature)}}:
                 digest_bytes = bytes.fromhex(digest.removeprefix("sha256:"))
                 signature_bytes = base64.b64decode(signature)
-                return is_valid_signature(
-                    key, signature_bytes, digest_bytes, Prehashed(hashes.SHA256())
-                )
+                return is_valid_signature(key, signature_bytes, digest_bytes, Prehashed(hashes.SHA256()))
     return is_cosign_signed_by(document, digest, key)
 
 

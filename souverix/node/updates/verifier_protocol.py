@@ -30,12 +30,7 @@ class ReleaseProof:
     def from_target(cls, target: Target) -> ReleaseProof:
         """Returns a record that identifies the target's release, with no verification result yet."""
         release = target.release or Release()
-        return cls(
-            version=target.version,
-            payload=target.payload,
-            digest=release.digest,
-            image_id=release.image_id,
-        )
+        return cls(version=target.version, payload=target.payload, digest=release.digest, image_id=release.image_id)
 
     @property
     def identity(self) -> tuple[str, ...]:

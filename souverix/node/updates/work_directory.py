@@ -58,9 +58,7 @@ class WorkDirectory:
         self.generations = path / "generations"
         root = tmpfs.resolve_tmpfs_root(agent_files.state_dir, secrets_directory)
         root = Path(f"{root}-updates") if self._is_separate else root
-        self._on_tmpfs = (
-            tmpfs.tmpfs_subdirectory(root, agent_files.state_dir) / f"{path.name}.component"
-        )
+        self._on_tmpfs = tmpfs.tmpfs_subdirectory(root, agent_files.state_dir) / f"{path.name}.component"
         #: The encrypted copy of the secret files. Exists once the component has had secrets on a TPM-backed node.
         self.secrets_copy = path / "secret-files.json"
         #: Set by `open_secrets`.
@@ -217,10 +215,7 @@ def _image_digests(target: Target) -> tuple[str, str, str]:
 
 def migrate_verification_state(state_dir: Path, work_dir: Path) -> None:
     """Copies the verification state from the agent's directory. Call before `migrate_updater_files`. Raises OSError."""
-    source, destination = (
-        AgentFiles(state_dir, VERIFICATION_DIRECTORY),
-        work_dir / VERIFICATION_DIRECTORY,
-    )
+    source, destination = (AgentFiles(state_dir, VERIFICATION_DIRECTORY), work_dir / VERIFICATION_DIRECTORY)
     if work_dir == state_dir or (work_dir / COMPONENTS_DIRECTORY).exists() or not source.exists():
         return
     erase(destination)

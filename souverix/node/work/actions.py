@@ -49,9 +49,7 @@ def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
     """Returns the handler for an action. Raises CommandRejected if this agent does not support it."""
     handler = HANDLERS.get(action.WhichOneof("action") or "")
     if handler is None:
-        raise CommandRejected(
-            f"this agent does not support the action (supported: {', '.join(sorted(HANDLERS))})"
-        )
+        raise CommandRejected(f"this agent does not support the action (supported: {', '.join(sorted(HANDLERS))})")
     return handler
 
 
@@ -70,9 +68,7 @@ async def _ping(workers: Workers, action: action_pb2.ResolvedAction, receive_us:
     }
 
 
-async def _refresh_inventory(
-    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
-) -> Output:
+async def _refresh_inventory(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     reporter = workers.applier.reporter
     observation = await reporter.report_inventory(force=True)
     reporter.report_actual_state(force=True)
@@ -87,16 +83,12 @@ async def _refresh_inventory(
         "memory_bytes": inventory.memory_bytes,
         "storage_bytes": sum(filesystem.capacity_bytes for filesystem in inventory.filesystems),
         "gpus": len(inventory.gpus),
-        "packages": f"unknown: {inventory.packages_error}"
-        if inventory.packages_error
-        else observation.package_count,
+        "packages": f"unknown: {inventory.packages_error}" if inventory.packages_error else observation.package_count,
         "observe_time": inventory.observe_time.ToJsonString(),
     }
 
 
-async def _apply_config(
-    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
-) -> Output:
+async def _apply_config(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     return await workers.applier.apply(action.apply_config, str(receive_us))
 
 
@@ -106,9 +98,7 @@ def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
         raise CommandRejected("a node cannot be wiped by a command")
 
 
-async def _complete_step(
-    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
-) -> Output:
+async def _complete_step(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     return await workers.decommission_hooks.complete(action.complete_step.step)
 
 
@@ -121,22 +111,14 @@ async def _restart(workers: Workers, action: action_pb2.ResolvedAction, receive_
     return {"restarted": component or "the agent"}
 
 
-async def _collect_logs(
-    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
-) -> Output:
+async def _collect_logs(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     collected_logs = await asyncio.to_thread(workers.logs.collect)
     await workers.applier.reporter.report_inventory()
     reference = collected_logs.reference
-    return {
-        "value": reference.name,
-        "digest": reference.digest,
-        "size_bytes": reference.size_bytes,
-    }
+    return {"value": reference.name, "digest": reference.digest, "size_bytes": reference.size_bytes}
 
 
-async def _run_script(
-    workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
-) -> Output:
+async def _run_script(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
     return await workers.scripts.run(action.run_script.script)
 
 
@@ -152,9 +134,7 @@ async def _repair(workers: Workers, action: action_pb2.ResolvedAction, receive_u
 HANDLERS = {
     "ping": ActionHandler(_ping, _check_ping),
     "refresh_inventory": ActionHandler(_refresh_inventory),
-    "apply_config": ActionHandler(
-        _apply_config, lambda action: check_apply_config(action.apply_config)
-    ),
+    "apply_config": ActionHandler(_apply_config, lambda action: check_apply_config(action.apply_config)),
     "apply_desired_state": ActionHandler(_repair, _check_repair, is_long=True),
     "complete_step": ActionHandler(_complete_step, _check_complete_step, is_long=True),
     "restart": ActionHandler(_restart),

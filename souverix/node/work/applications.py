@@ -23,9 +23,7 @@ from souverix.trust.durable_files import write_durably
 class ApplicationNames:
     """The applications in the agent's state directory, excluding `configured_names` from the configuration file."""
 
-    def __init__(
-        self, state_dir: Path, configured_names: Collection[str], updaters: Sequence[str]
-    ) -> None:
+    def __init__(self, state_dir: Path, configured_names: Collection[str], updaters: Sequence[str]) -> None:
         self._state_dir, self._configured_names = state_dir, configured_names
         #: The updaters that the node owner allows.
         self.updaters = updaters
@@ -34,11 +32,7 @@ class ApplicationNames:
 
     def reload(self) -> None:
         """Reloads the names from disk. The updater service restores any that the agent has lost."""
-        self.names = [
-            name
-            for name in list_applications(self._state_dir)
-            if name not in self._configured_names
-        ]
+        self.names = [name for name in list_applications(self._state_dir) if name not in self._configured_names]
 
     def admit(self, updaters: Mapping[str, str]) -> str:
         """Registers applications, given as a map of name to updater. Returns any rejection reasons as one string."""
@@ -53,15 +47,12 @@ class ApplicationNames:
     def _admit(self, name: str, updater: str) -> None:
         if name in self._configured_names:
             raise UpdateFailed(
-                "the component is defined in the node's configuration file and cannot be added or "
-                "removed remotely"
+                "the component is defined in the node's configuration file and cannot be added or removed remotely"
             )
         if updater in REMOVALS and (self.updaters or name not in self.names):
             return
         if updater not in self.updaters:
-            raise UpdateFailed(
-                f"updater {updater[:63]!r} is not allowed by applications.updaters on the node"
-            )
+            raise UpdateFailed(f"updater {updater[:63]!r} is not allowed by applications.updaters on the node")
         if name in self.names:
             return
         # "lock" would collide with the updater service's lock file.
@@ -69,8 +60,7 @@ class ApplicationNames:
             raise UpdateFailed("invalid or reserved application name")
         if len(self.names) >= MAX_APPLICATIONS:
             raise UpdateFailed(
-                f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an "
-                "application first"
+                f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an application first"
             )
         directory = self._state_dir / COMPONENTS_DIRECTORY / name
         try:

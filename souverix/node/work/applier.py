@@ -27,12 +27,7 @@ from souverix.node.work.local_events import WARNING
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.targets import build_targets
-from souverix.payloads.errors import (
-    PayloadError,
-    PayloadNotFound,
-    PayloadPostponed,
-    PayloadUnavailable,
-)
+from souverix.payloads.errors import PayloadError, PayloadNotFound, PayloadPostponed, PayloadUnavailable
 from souverix.tasks import first_done
 from souverix.trust.documents import Json
 from souverix.trust.secret_messages import desired_state_digest
@@ -137,16 +132,11 @@ class Applier:
         self._state_received.set()
         while waiting_names := self._find_unrepaired(names):
             is_active = (
-                self.is_working
-                or isinstance(self._error, _DownloadInterrupted)
-                or self._components.is_updating()
+                self.is_working or isinstance(self._error, _DownloadInterrupted) or self._components.is_updating()
             )
             idle_s = 0.0 if is_active else idle_s + POLL_S * self._is_linked()
             if idle_s > MAX_IDLE_S or time.monotonic() > deadline_s:
-                cause = (
-                    self._error
-                    or "changes to the node are blocked, or its updater service is busy or down"
-                )
+                cause = self._error or "changes to the node are blocked, or its updater service is busy or down"
                 raise UpdateFailed(f"timed out waiting for {', '.join(waiting_names)}: {cause}")
             await asyncio.sleep(POLL_S)
         repaired_names = sorted(filter(declared_values.is_applied, names))
@@ -168,9 +158,7 @@ class Applier:
         unapplied_names = sorted(name for name in names if not is_applied(name))
         if self.is_working or self._desired_state is None:
             return unapplied_names
-        received_names = [
-            name for name in unapplied_names if name in self._desired_state.components
-        ]
+        received_names = [name for name in unapplied_names if name in self._desired_state.components]
         if received_names and self._error and not isinstance(self._error, _DownloadInterrupted):
             raise UpdateFailed(str(self._error))
         absent_names = {*received_names} - {*self._components.names}
@@ -189,9 +177,7 @@ class Applier:
         """
         if name not in self._components.names:
             available_names = ", ".join(self._components.names) or "none"
-            raise CommandRejected(
-                f"this node has no component {name[:63]!r} (available: {available_names})"
-            )
+            raise CommandRejected(f"this node has no component {name[:63]!r} (available: {available_names})")
         async with self._lock:
             await self._restart(name, command)
 
@@ -203,9 +189,7 @@ class Applier:
     async def _restart(self, name: str, command: str) -> None:
         current_target = self._components.target(name)
         base_target = current_target if self._components.matches(name, current_target) else Target()
-        restart = replace(
-            base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}", repair=""
-        )
+        restart = replace(base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}", repair="")
         update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(f"the updater service did not restart {name}")
@@ -259,18 +243,13 @@ class Applier:
             raise UpdateFailed(rejection)
 
     @contextmanager
-    def _applying(
-        self, request: action_pb2.ResolvedConfig, declared_targets: Mapping[str, Target]
-    ) -> Iterator[None]:
+    def _applying(self, request: action_pb2.ResolvedConfig, declared_targets: Mapping[str, Target]) -> Iterator[None]:
         """Records `declared_targets` before a change and the policy after it, and reports the result once."""
         store = self.reporter.configuration
         existing_components = {*self._components.names, *self.reporter.unmanaged_names()}
         declarations = {
             name: Declaration(
-                bool(target.version),
-                target.config_hash if target.config else "",
-                target.is_removal,
-                target.spec_digest,
+                bool(target.version), target.config_hash if target.config else "", target.is_removal, target.spec_digest
             )
             for name, target in declared_targets.items()
         }
@@ -279,9 +258,7 @@ class Applier:
         )
         try:
             yield
-            policy = (
-                ActivePolicy(request.policy, request.policy_version) if request.policy else None
-            )
+            policy = ActivePolicy(request.policy, request.policy_version) if request.policy else None
             if (policy or request.components) and policy != store.last_applied()[0]:
                 store.set_active_policy(policy, self.reporter.clock.wall_us())
                 self._is_report_due = True
@@ -295,9 +272,7 @@ class Applier:
         has_updater = name in self._components.names
         return (self._components if has_updater else self.reporter.configuration).config_hash(name)
 
-    async def _change_all(
-        self, targets: Mapping[str, Target], change_managed: ChangeComponent
-    ) -> None:
+    async def _change_all(self, targets: Mapping[str, Target], change_managed: ChangeComponent) -> None:
         """Applies all targets concurrently. Components without an updater only have their configuration stored."""
 
         async def change(name: str, target: Target) -> None:
@@ -310,16 +285,9 @@ class Applier:
 
     def _admit_applications(self, request: action_pb2.ResolvedConfig) -> str:
         """Registers the applications that a request adds. Returns any rejection reasons as one string."""
-        updaters = {
-            name: component.updater
-            for name, component in request.components.items()
-            if component.updater
-        }
+        updaters = {name: component.updater for name, component in request.components.items() if component.updater}
         self._components.forget_purged(
-            {
-                name: Target(updater=requested_updater)
-                for name, requested_updater in updaters.items()
-            }
+            {name: Target(updater=requested_updater) for name, requested_updater in updaters.items()}
         )
         rejection = self._components.applications.admit(updaters)
         for name, updater in updaters.items():
@@ -329,20 +297,15 @@ class Applier:
                 )
         return rejection
 
-    def _build_targets(
-        self, request: action_pb2.ResolvedConfig, command: str = ""
-    ) -> dict[str, Target]:
+    def _build_targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
         """Returns the targets of this node's components, including any rollout parameters. Raises CommandRejected."""
         requested_targets, terms = build_targets(request, command), request.terms
         accepted_targets = {
-            name: self._components.accepted_target(name, requested_targets[name])
-            for name in sorted(requested_targets)
+            name: self._components.accepted_target(name, requested_targets[name]) for name in sorted(requested_targets)
         }
         targets = {name: target for name, target in accepted_targets.items() if target is not None}
         rollout_components = dict.fromkeys(terms.components)
-        group = tuple(
-            name for name in rollout_components if name in targets and not targets[name].is_empty
-        )
+        group = tuple(name for name in rollout_components if name in targets and not targets[name].is_empty)
         for name in group if terms.attempt else ():
             targets[name] = replace(
                 targets[name],
@@ -351,9 +314,7 @@ class Applier:
                 group=group if len(group) > 1 else (),
             )
         return targets | {
-            name: target
-            for name, target in requested_targets.items()
-            if self._is_for_unmanaged(name, target)
+            name: target for name, target in requested_targets.items() if self._is_for_unmanaged(name, target)
         }
 
     def _is_for_unmanaged(self, name: str, target: Target) -> bool:
@@ -387,9 +348,7 @@ class Applier:
         later.
         """
         if reason := self.secrets.find_missing_reason(target.config):
-            self._components.pending_updates[name] = replace(
-                self._get_pending_update(name, target), reason=reason
-            )
+            self._components.pending_updates[name] = replace(self._get_pending_update(name, target), reason=reason)
             raise UpdateFailed(reason)
 
     def _get_pending_update(self, name: str, target: Target) -> Update:
@@ -415,9 +374,7 @@ class Applier:
             self._is_report_due = True
             values = {"component": name, "config_hash": target.config_hash}
             self.reporter.events.emit("configuration_applied", name, values)
-        self._is_report_due |= store.declared_values.mark_applied(
-            lambda *spec: spec[:2] == (name, target.spec_digest)
-        )
+        self._is_report_due |= store.declared_values.mark_applied(lambda *spec: spec[:2] == (name, target.spec_digest))
 
     async def _update(self, name: str, target: Target) -> Update | None:
         """Applies a one-off target to a component, then restores the target from the desired state.
@@ -425,9 +382,7 @@ class Applier:
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
         persistent_target = self._components.persistent_target(name)
-        update = await self._components.update_to(
-            name, replace(target, persistent=persistent_target)
-        )
+        update = await self._components.update_to(name, replace(target, persistent=persistent_target))
         if persistent_target is not None:
             self._components.set_target(name, persistent_target)
         if update is not None and not update.has_passed_verification:
@@ -476,18 +431,12 @@ class Applier:
                 return replace(target, payload="")
             reason = f"failed to download version {target.version}: {error}"
             self._components.pending_updates[name] = replace(pending_update, reason=reason)
-            is_temporary = isinstance(error, PayloadUnavailable) and not isinstance(
-                error, PayloadPostponed
-            )
+            is_temporary = isinstance(error, PayloadUnavailable) and not isinstance(error, PayloadPostponed)
             raise (_DownloadInterrupted if is_temporary else UpdateFailed)(reason) from error
         return target
 
-    def _build_output(
-        self, request: action_pb2.ResolvedConfig, applied_targets: Mapping[str, Target]
-    ) -> Output:
-        components: Output = {
-            name: {"config_hash": target.config_hash} for name, target in applied_targets.items()
-        }
+    def _build_output(self, request: action_pb2.ResolvedConfig, applied_targets: Mapping[str, Target]) -> Output:
+        components: Output = {name: {"config_hash": target.config_hash} for name, target in applied_targets.items()}
         apply_time = timestamp(self.reporter.clock.wall_us()).ToJsonString()
         output: Output = {"apply_time": apply_time, "components": components}
         if request.policy:

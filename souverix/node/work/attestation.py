@@ -19,13 +19,7 @@ from souverix.agent.v1.nodelink_pb2 import AttestationChallenge, AttestationStat
 from souverix.node.clock import Clock, timestamp, wait_for_any
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.inventory import Host
-from souverix.node.host.measurements import (
-    UNREADABLE,
-    Register,
-    RegisterPart,
-    measure_files,
-    measure_text,
-)
+from souverix.node.host.measurements import UNREADABLE, Register, RegisterPart, measure_files, measure_text
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
@@ -113,9 +107,7 @@ class Attestations:
         self, controller: str, challenge: AttestationChallenge, stop: asyncio.Event
     ) -> AttestationStatement:
         attester = Attester(controller, self.identity.node, self.identity.source, self.run_id)
-        statement = AttestationStatement(
-            nonce=challenge.nonce, time=timestamp(self.clock.wall_us())
-        )
+        statement = AttestationStatement(nonce=challenge.nonce, time=timestamp(self.clock.wall_us()))
         # Read outside the worker thread, because the database may only be used from this thread.
         configuration = await self._measure_configuration()
 
@@ -139,9 +131,7 @@ class Attestations:
             else:
                 return statement
 
-    async def _sign(
-        self, attester: Attester, statement: AttestationStatement, known_boot_digest: bytes
-    ) -> None:
+    async def _sign(self, attester: Attester, statement: AttestationStatement, known_boot_digest: bytes) -> None:
         keys = self.credentials().tpm_keys if self.credentials else None
         if keys is None:
             await asyncio.to_thread(sign, self.key_file, attester, statement)
@@ -150,9 +140,7 @@ class Attestations:
         from souverix.node.work.tpm_quote import quote
 
         log_file = Path(self.settings.boot_log)
-        await keys.tpm.run(
-            partial(quote, keys.attestation, attester, statement, log_file, known_boot_digest)
-        )
+        await keys.tpm.run(partial(quote, keys.attestation, attester, statement, log_file, known_boot_digest))
 
     async def _measure_configuration(self) -> Register:
         """Returns an attestation register with the digest of each component's configuration, sorted by

@@ -35,9 +35,7 @@ class CollectedLogs:
         Raises CommandRejected if no logs are configured, or DiskUnwritable.
         """
         if not self._sources:
-            raise CommandRejected(
-                "no logs are configured on this node; set `logs` in the agent's configuration file"
-            )
+            raise CommandRejected("no logs are configured on this node; set `logs` in the agent's configuration file")
         import tarfile  # Imported lazily to save 0.4 MiB in most agents.
 
         archive = io.BytesIO()

@@ -108,9 +108,7 @@ class Commands:
                 self._log.info("command_requeued", command=entry.command_id)
                 continue
             failed_state = command_pb2.DELIVERY_STATE_FAILED
-            result = build_result(
-                entry.command_id, failed_state, self._clock.wall_us(), INTERRUPTED
-            )
+            result = build_result(entry.command_id, failed_state, self._clock.wall_us(), INTERRUPTED)
             self.ledger.finish(EntryState.RUNNING, result)
             self._log.warning("command_interrupted", command=entry.command_id)
 
@@ -182,9 +180,7 @@ class Commands:
                     retry_s = STORAGE_RETRY_S
                 await wait_for_any(stop, self._wake, timeout_s=retry_s)
 
-    async def _execute(
-        self, entry: LedgerEntry, stop: asyncio.Event, long_running: asyncio.TaskGroup
-    ) -> None:
+    async def _execute(self, entry: LedgerEntry, stop: asyncio.Event, long_running: asyncio.TaskGroup) -> None:
         if self._clock.wall_us() >= entry.expire_us:
             self._finish_pending(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
             return
@@ -234,18 +230,11 @@ class Commands:
         except DiskUnwritable as error:
             self._log.error("disk_write_failed", cause=error)
 
-    async def _perform(
-        self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
-    ) -> None:
+    async def _perform(self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event) -> None:
         """Runs a command that is marked as started in the ledger, and records its result."""
-        attributes = {
-            "souverix.command.id": entry.command_id,
-            "souverix.node": self._node,
-        }
+        attributes = {"souverix.command.id": entry.command_id, "souverix.node": self._node}
         parent = self._traces.get(entry.command_id, "")
-        with self.telemetry.span(
-            "command.run", kind="CONSUMER", parent=parent, attributes=attributes
-        ) as span:
+        with self.telemetry.span("command.run", kind="CONSUMER", parent=parent, attributes=attributes) as span:
             result = build_result(entry.command_id, command_pb2.DELIVERY_STATE_SUCCEEDED, 0)
             try:
                 output = await self._run_handler(handler, entry, stop)
@@ -266,9 +255,7 @@ class Commands:
             result.traceparent = span.context
             await self._store_result(result, stop)
 
-    async def _run_handler(
-        self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
-    ) -> Output | None:
+    async def _run_handler(self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event) -> Output | None:
         """Runs a command and returns its output, or None if the agent is stopping and the grace period has expired."""
         work = asyncio.create_task(handler.run(self.workers, entry.action, entry.receive_us))
         stop_task = asyncio.create_task(stop.wait())
@@ -322,9 +309,7 @@ class Commands:
             self._reject(frame, now_us, "a command requires a valid send_time and expire_time")
         elif self.ledger.count_unfinished() >= MAX_UNFINISHED_COMMANDS:
             self._reject(
-                frame,
-                now_us,
-                f"too many pending commands on the node (limit {MAX_UNFINISHED_COMMANDS}); retry later",
+                frame, now_us, f"too many pending commands on the node (limit {MAX_UNFINISHED_COMMANDS}); retry later"
             )
         else:
             self.ledger.record(frame, received_command.receive_us, received_command.expire_us)
@@ -341,9 +326,7 @@ class Commands:
         self.ledger.record(frame, now_us, now_us)
         self._finish_pending(frame.command_id, command_pb2.DELIVERY_STATE_REJECTED, reason)
 
-    def _finish_pending(
-        self, command_id: str, state: command_pb2.DeliveryState, reason: str = ""
-    ) -> bool:
+    def _finish_pending(self, command_id: str, state: command_pb2.DeliveryState, reason: str = "") -> bool:
         """Finishes a command without running it. Returns False if it is no longer pending."""
         result = build_result(command_id, state, self._clock.wall_us(), reason)
         was_pending = self._finish(EntryState.PENDING, result)

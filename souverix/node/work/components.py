@@ -20,11 +20,7 @@ from typing import TypeVar
 from souverix.node.clock import timestamp, wait_for_any
 from souverix.node.errors import ChangeWithdrawn, DiskUnwritable, StateUnavailable, UpdateFailed
 from souverix.node.logs import EventLog
-from souverix.node.updates.declaration import (
-    COMPONENTS_DIRECTORY,
-    PAYLOADS_DIRECTORY,
-    ComponentSettings,
-)
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY, ComponentSettings
 from souverix.node.updates.records import (
     HEARTBEAT_FILE,
     ComponentRecord,
@@ -64,28 +60,16 @@ MAX_REPORTED_UPDATES = 3
 
 _OK, _UNKNOWN = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNKNOWN
 
-_HEALTH = {
-    "ok": _OK,
-    "degraded": node_pb2.RUNTIME_HEALTH_DEGRADED,
-    "failed": node_pb2.RUNTIME_HEALTH_FAILED,
-}
+_HEALTH = {"ok": _OK, "degraded": node_pb2.RUNTIME_HEALTH_DEGRADED, "failed": node_pb2.RUNTIME_HEALTH_FAILED}
 
-_WORST_FIRST = (
-    node_pb2.RUNTIME_HEALTH_FAILED,
-    node_pb2.RUNTIME_HEALTH_DEGRADED,
-    _UNKNOWN,
-    _OK,
-)
+_WORST_FIRST = (node_pb2.RUNTIME_HEALTH_FAILED, node_pb2.RUNTIME_HEALTH_DEGRADED, _UNKNOWN, _OK)
 
 
 class Components:
     """The components from the configuration file, and the added applications. Does nothing if there are none."""
 
     def __init__(
-        self,
-        state_dir: Path,
-        declared: Mapping[str, ComponentSettings],
-        updaters: Sequence[str] = (),
+        self, state_dir: Path, declared: Mapping[str, ComponentSettings], updaters: Sequence[str] = ()
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
         #: Stores the start time of each component's last update that was reported as finished.
@@ -121,26 +105,15 @@ class Components:
             return replace(target, updater="")
         measurement, allowed_updaters = self._record(name).measured, self.applications.updaters
         if measurement is None or measurement.updater in REMOVALS:
-            is_accepted = target.updater in (*allowed_updaters, *REMOVALS) or not (
-                measurement or target.updater
-            )
+            is_accepted = target.updater in (*allowed_updaters, *REMOVALS) or not (measurement or target.updater)
             return target if allowed_updaters and is_accepted else None
-        return (
-            target
-            if target.updater in (measurement.updater, *REMOVALS)
-            else replace(target, updater="")
-        )
+        return target if target.updater in (measurement.updater, *REMOVALS) else replace(target, updater="")
 
     def forget_purged(self, requested_targets: Mapping[str, Target]) -> None:
         """Drops applications that were purged or never installed, unless a target is about to add them."""
         for name in self.applications.names:
-            record, targets = (
-                self._read_raw_record(name),
-                (requested_targets.get(name), self.persistent_target(name)),
-            )
-            is_wanted = any(
-                target and target.updater and not target.is_removal for target in targets
-            )
+            record, targets = (self._read_raw_record(name), (requested_targets.get(name), self.persistent_target(name)))
+            is_wanted = any(target and target.updater and not target.is_removal for target in targets)
             is_purged = record == ComponentRecord() or self.matches(name, Target(updater=PURGED))
             if is_purged and not (is_wanted or record.update or record.soaking):
                 self.applications.forget(name)
@@ -166,11 +139,7 @@ class Components:
     def missing_payloads(self, name: str, target: Target) -> list[str]:
         """Returns the digests of the target's payloads that are not downloaded yet."""
         directory = self.payload_directory(name)
-        return [
-            digest
-            for digest in target.payloads
-            if not (directory / payload_file_name(digest)).exists()
-        ]
+        return [digest for digest in target.payloads if not (directory / payload_file_name(digest)).exists()]
 
     def needs_content(self, name: str, target: Target) -> bool:
         """Returns whether the target's payload may have to be installed, either as an update or as a repair."""
@@ -216,11 +185,7 @@ class Components:
     def has_failed(self, name: str) -> bool:
         """Returns whether a component is installed, and the last inspection reported its health as failed."""
         measurement = self._record(name).measured
-        return (
-            measurement is not None
-            and measurement.health == "failed"
-            and measurement.updater not in REMOVALS
-        )
+        return measurement is not None and measurement.health == "failed" and measurement.updater not in REMOVALS
 
     def all_match_targets(self) -> bool:
         """Returns whether every component that has a target matches it."""
@@ -230,9 +195,7 @@ class Components:
     def config_hash(self, name: str) -> str:
         """Returns the hash of a component's configuration, or an empty string if none is known."""
         measurement = self._record(name).measured
-        return (
-            sha256_digest(measurement.config.encode()) if measurement and measurement.config else ""
-        )
+        return sha256_digest(measurement.config.encode()) if measurement and measurement.config else ""
 
     async def configurations(self) -> dict[str, str | None]:
         """Returns each component's last inspected configuration in canonical JSON, or an empty string if it has none.
@@ -242,8 +205,7 @@ class Components:
         deadline_s = time.monotonic() + INSPECTION_WAIT_S
         while True:
             configs = {
-                name: record.measured.config if record.measured else None
-                for name, record in self._records().items()
+                name: record.measured.config if record.measured else None for name, record in self._records().items()
             }
             if None not in configs.values() or time.monotonic() > deadline_s:
                 return configs
@@ -253,9 +215,7 @@ class Components:
         """Yields the current, desired and rollback configurations of all components. Some may be empty."""
         for name, record in self._records().items():
             target = self._get_target_or_empty(name)
-            yield from (
-                source.config for source in (target, target.persistent, record.measured) if source
-            )
+            yield from (source.config for source in (target, target.persistent, record.measured) if source)
             for update in filter(None, (record.update, record.soaking)):
                 yield from (update.target.config, update.previous.config)
 
@@ -274,15 +234,11 @@ class Components:
         needed_targets.append(self.upcoming.get(name, next_target))
         # A rollback by version name has no payload of its own, but the following update records that payload.
         installations = [
-            update
-            for update in record.history
-            if update.has_passed_verification and update.changes_release
+            update for update in record.history if update.has_passed_verification and update.changes_release
         ]
         for update in filter(None, (record.update, record.soaking, *installations[:1])):
             needed_targets += [update.target, update.previous]
-        in_use = {
-            payload_file_name(digest) for target in needed_targets for digest in target.payloads
-        }
+        in_use = {payload_file_name(digest) for target in needed_targets for digest in target.payloads}
         with contextlib.suppress(OSError):  # Retried on the next call.
             for file in self.payload_directory(name).iterdir():
                 if file.stem not in in_use:
@@ -365,17 +321,13 @@ class Components:
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the components to a report."""
-        state.applications.CopyFrom(
-            node_pb2.AllowedApplications(updaters=self.applications.updaters)
-        )
+        state.applications.CopyFrom(node_pb2.AllowedApplications(updaters=self.applications.updaters))
         if not self.is_enabled:
             return
         is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)
-            component = state.components.add(
-                name=name, is_application=name not in self._configured_names
-            )
+            component = state.components.add(name=name, is_application=name not in self._configured_names)
             _fill_component_state(component, record)
             if record.drain and (drain := _describe_drain(self._read_raw_record(name))):
                 component.drain.CopyFrom(drain)
@@ -394,10 +346,7 @@ class Components:
         _aggregate_health(state)
 
     async def run(
-        self,
-        stop: asyncio.Event,
-        on_change: Callable[[], None],
-        on_finished: Callable[[str, Update], None],
+        self, stop: asyncio.Event, on_change: Callable[[], None], on_finished: Callable[[str, Update], None]
     ) -> None:
         """Watches the components until `stop` is set.
 
@@ -405,10 +354,7 @@ class Components:
         name and each finished update, including updates that finished while the agent was down.
         """
         records = self._records()
-        last_fingerprint, values = (
-            self._fingerprint(records),
-            StableValueWatcher(_collect_values(records)),
-        )
+        last_fingerprint, values = (self._fingerprint(records), StableValueWatcher(_collect_values(records)))
         self._report_ended(records, on_finished)
         while self.is_enabled and not stop.is_set():
             await wait_for_any(stop, timeout_s=POLL_S)
@@ -423,9 +369,7 @@ class Components:
             self._report_ended(records, on_finished)
             on_change()
 
-    def _report_ended(
-        self, records: Mapping[str, ComponentRecord], on_finished: Callable[[str, Update], None]
-    ) -> None:
+    def _report_ended(self, records: Mapping[str, ComponentRecord], on_finished: Callable[[str, Update], None]) -> None:
         """Calls `on_finished` for each update that finished since the last call, even before an agent restart."""
         reported_start_times: dict[str, int] = {}
         with contextlib.suppress(OSError, ValueError):  # Nothing has been reported yet.
@@ -540,11 +484,7 @@ class StableValueWatcher:
 def _is_staging(record: ComponentRecord, target: Target) -> bool:
     """Returns whether the component has an update to `target` that has not changed anything yet."""
     update = record.update
-    return (
-        update is not None
-        and update.state is UpdateState.STAGING
-        and update.target.key == target.key
-    )
+    return update is not None and update.state is UpdateState.STAGING and update.target.key == target.key
 
 
 def _describe_drain(record: ComponentRecord) -> node_pb2.Drain | None:
@@ -578,10 +518,7 @@ def _fill_component_state(component: node_pb2.ComponentState, record: ComponentR
     measurement = record.measured
     if measurement is None:
         detail = f": {record.problem}" if record.problem else " yet"
-        component.health, component.health_reason = (
-            _UNKNOWN,
-            f"the component cannot be inspected{detail}",
-        )
+        component.health, component.health_reason = (_UNKNOWN, f"the component cannot be inspected{detail}")
     else:
         component.version, component.digest = measurement.version, measurement.digest
         component.damage = measurement.damage
@@ -591,9 +528,7 @@ def _fill_component_state(component: node_pb2.ComponentState, record: ComponentR
         component.values.update(measurement.values)
         if files := measurement.files:
             component.files.paths.extend(files.paths)
-            component.files.changed_paths.extend(
-                files.paths if files.is_stale else files.changed_paths
-            )
+            component.files.changed_paths.extend(files.paths if files.is_stale else files.changed_paths)
             component.files.label_names.extend(files.label_names)
             component.files.labels.update(files.labels)
         if measurement.config:
@@ -618,10 +553,7 @@ def _fill_component_state(component: node_pb2.ComponentState, record: ComponentR
 def _aggregate_health(state: node_pb2.ActualState) -> None:
     """Sets the node's health to the worst health among its host and components."""
     healths = [(state.runtime.health, state.runtime.health_reason)]
-    healths += [
-        (component.health, f"{component.name}: {component.health_reason}")
-        for component in state.components
-    ]
+    healths += [(component.health, f"{component.name}: {component.health_reason}") for component in state.components]
     known_healths = [entry for entry in healths if entry[0] in _WORST_FIRST]
     worst = min(known_healths, key=lambda entry: _WORST_FIRST.index(entry[0]), default=healths[0])
     state.runtime.health, state.runtime.health_reason = worst

@@ -35,10 +35,7 @@ class DecommissionHooks:
         self._log = EventLog(node)
         #: The verb and hook path for each step.
         self._hooks = {
-            lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED: (
-                "move-workload",
-                settings.move_workload,
-            ),
+            lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED: ("move-workload", settings.move_workload),
             lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED: ("export-data", settings.export_data),
             lifecycle_pb2.DECOMMISSION_STEP_WIPED: ("wipe-data", settings.wipe_data),
         }
@@ -51,12 +48,8 @@ class DecommissionHooks:
         verb, program = self._hooks.get(step, ("", ""))
         if not program:
             name = lifecycle_pb2.DecommissionStep.Name(step) if verb else str(step)
-            raise CommandRejected(
-                f"this node has no hook for {name}; perform the step manually and confirm it"
-            )
-        while (
-            result := await self._runner.call(Path(program), verb, self._timeout_s)
-        ).exit_code == EXIT_TEMPFAIL:
+            raise CommandRejected(f"this node has no hook for {name}; perform the step manually and confirm it")
+        while (result := await self._runner.call(Path(program), verb, self._timeout_s)).exit_code == EXIT_TEMPFAIL:
             self._log.info("step_postponed", step=verb, cause=result.reason)
             await asyncio.sleep(TEMPFAIL_RETRY_S)
         if result.exit_code != 0:

@@ -73,9 +73,7 @@ async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> N
     await asyncio.gather(*open_connections, return_exceptions=True)
 
 
-async def _serve_connection(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, events: LocalEvents
-) -> None:
+async def _serve_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, events: LocalEvents) -> None:
     """Serves one connection until it is closed, times out or sends an oversized line."""
     try:
         while True:
@@ -135,6 +133,4 @@ def send_event(path: str, **fields: object) -> None:
             "agent's --event-socket"
         ) from error
     if response != "ok":
-        raise EventNotAccepted(
-            response.removeprefix("error: ") or "the agent closed the connection without responding"
-        )
+        raise EventNotAccepted(response.removeprefix("error: ") or "the agent closed the connection without responding")

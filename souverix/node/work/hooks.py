@@ -36,14 +36,7 @@ class HookRunner:
         environment = {RUN_VARIABLE: run_id, "SOUVERIX_DIR": str(self.directory)}
         node_secrets = NodeSecrets(self.directory.parent)
         try:
-            result = await asyncio.to_thread(
-                run_updater,
-                program,
-                verb,
-                environment,
-                self.directory,
-                timeout_s,
-            )
+            result = await asyncio.to_thread(run_updater, program, verb, environment, self.directory, timeout_s)
         except asyncio.CancelledError:
             kill_orphans(run_id)
             raise

@@ -17,12 +17,7 @@ from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import EventRejected, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
-from souverix.trust.event_limits import (
-    MAX_NAME_LENGTH,
-    MAX_TEXT_LENGTH,
-    MAX_VALUE_LENGTH,
-    MAX_VALUES,
-)
+from souverix.trust.event_limits import MAX_NAME_LENGTH, MAX_TEXT_LENGTH, MAX_VALUE_LENGTH, MAX_VALUES
 from souverix.v1 import observation_pb2
 
 AGENT = "souverix-node"
@@ -67,9 +62,7 @@ class _Outage(NamedTuple):
 class LocalEvents:
     """One node's events. `on_append` is called after each event is stored."""
 
-    def __init__(
-        self, node: str, backlog: Backlog, clock: Clock, on_append: Callable[[], None]
-    ) -> None:
+    def __init__(self, node: str, backlog: Backlog, clock: Clock, on_append: Callable[[], None]) -> None:
         self._backlog = backlog
         self._clock = clock
         self._on_stored = on_append
@@ -104,9 +97,7 @@ class LocalEvents:
             severity=severity,
             type=event_type,
             text=_sanitize_line(text, MAX_TEXT_LENGTH),
-            values={
-                name: _sanitize_line(str(value), MAX_VALUE_LENGTH) for name, value in values.items()
-            },
+            values={name: _sanitize_line(str(value), MAX_VALUE_LENGTH) for name, value in values.items()},
         )
         try:
             # Rate-limit each type separately, so that a noisy type cannot starve the others.
@@ -119,9 +110,7 @@ class LocalEvents:
         if self._rejected_counts:
             rejected_counts, self._rejected_counts = self._rejected_counts, Counter()
             text = f"{rejected_counts.total()} events were rejected by the rate or backlog limit"
-            self.emit(
-                "events_refused", text, dict(rejected_counts.most_common(MAX_VALUES)), WARNING
-            )
+            self.emit("events_refused", text, dict(rejected_counts.most_common(MAX_VALUES)), WARNING)
 
     def start_outage(self, cause: str) -> None:
         """Records that the controller connection was lost. Does nothing if an outage is already in progress."""
@@ -144,9 +133,7 @@ class LocalEvents:
     def _store(self, event: observation_pb2.LocalEvent, rate_key: str) -> None:
         problem = self._apply_rate_limit(rate_key) or self._get_backlog_full_reason(event.program)
         if problem:
-            is_counted = (
-                event.program in self._rejected_counts or len(self._rejected_counts) < MAX_PROGRAMS
-            )
+            is_counted = event.program in self._rejected_counts or len(self._rejected_counts) < MAX_PROGRAMS
             self._rejected_counts[event.program if is_counted else OTHER_PROGRAMS_KEY] += 1
             raise EventRejected(problem)
         now = timestamp(self._clock.wall_us())
@@ -157,9 +144,7 @@ class LocalEvents:
     def _apply_rate_limit(self, rate_key: str) -> str:
         """Counts an event against its rate limit. Returns a rejection reason, or an empty string if it is allowed."""
         now_s = self._clock.monotonic_s()
-        self._refill_times_s = {
-            name: at_s for name, at_s in self._refill_times_s.items() if at_s > now_s
-        }
+        self._refill_times_s = {name: at_s for name, at_s in self._refill_times_s.items() if at_s > now_s}
         is_new = rate_key not in self._refill_times_s and not rate_key.startswith(f"{AGENT} ")
         if is_new and len(self._refill_times_s) >= MAX_PROGRAMS:
             return f"too many different programs sent events recently (limit {MAX_PROGRAMS})"

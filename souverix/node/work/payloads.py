@@ -9,12 +9,7 @@ from pathlib import Path
 
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadCorrupt
-from souverix.payloads.files import (
-    PartialFile,
-    PayloadChunks,
-    payload_file_name,
-    run_disk_io,
-)
+from souverix.payloads.files import PartialFile, PayloadChunks, payload_file_name, run_disk_io
 from souverix.payloads.rebuilder import Rebuilder, find_delta_bases
 from souverix.payloads.transfers import download_missing
 from souverix.v1.payload_pb2 import Delta
@@ -39,16 +34,8 @@ class DeltaFetcher:
 
     async def fetch(self, digest: str, directory: Path) -> Path:
         """Returns the path of the verified file. Raises `PayloadError` and `OSError`."""
-        find, download_delta = (
-            partial(self._find, directory),
-            partial(self._download_delta, directory),
-        )
-        source = partial(
-            self._rebuilder.fetch,
-            find=find,
-            download_delta=download_delta,
-            full_source=self._source,
-        )
+        find, download_delta = (partial(self._find, directory), partial(self._download_delta, directory))
+        source = partial(self._rebuilder.fetch, find=find, download_delta=download_delta, full_source=self._source)
         path = await fetch(digest, directory, source)
         await run_disk_io(_remove_deltas, path)
         return path
@@ -63,9 +50,7 @@ class DeltaFetcher:
             async with aclosing(self._source(digest, offset)) as chunks:
                 async for chunk in chunks:
                     if chunk.size_bytes != delta.size_bytes:
-                        raise PayloadCorrupt(
-                            f"the size of delta {digest} differs from the announced size"
-                        )
+                        raise PayloadCorrupt(f"the size of delta {digest} differs from the announced size")
                     yield chunk
 
         # The delta file shares its payload's stem, so cleanup deletes them together.
@@ -85,9 +70,7 @@ def _remove_deltas(payload: Path, keep_name: str = "") -> None:
 async def _fetch_as(path: Path, digest: str, source: Source, suffix: str = ".part") -> Path:
     if await run_disk_io(_is_intact, path, digest):
         return path
-    with closing(
-        await run_disk_io(PartialFile, path.with_name(path.name + suffix), digest)
-    ) as partial_file:
+    with closing(await run_disk_io(PartialFile, path.with_name(path.name + suffix), digest)) as partial_file:
         async with aclosing(download_missing(partial_file, source)) as progress:
             async for _ in progress:
                 pass

@@ -32,9 +32,7 @@ class Prefetcher:
     `is_working` returns whether the node is busy. Changes must download their payloads through `fetch_now`.
     """
 
-    def __init__(
-        self, components: Components, fetch: Fetch, is_working: Callable[[], bool]
-    ) -> None:
+    def __init__(self, components: Components, fetch: Fetch, is_working: Callable[[], bool]) -> None:
         self._components, self._fetch, self._is_working = components, fetch, is_working
         self._log = EventLog()
         self._interrupted = asyncio.Event()

@@ -95,16 +95,12 @@ class ReceivedSecrets:
     async def _fail_on_shutdown(self) -> None:
         await self._stopped.wait()
         await asyncio.sleep(STOP_GRACE_S)
-        raise StateUnavailable(
-            "the agent stopped while waiting for the TPM to decrypt secrets; retry the command"
-        )
+        raise StateUnavailable("the agent stopped while waiting for the TPM to decrypt secrets; retry the command")
 
     async def _keep_trying(self, request: ResolvedConfig) -> None:
         deadline_s = time.monotonic() + MAX_TPM_WAIT_S
         await self.receive(request)
-        while (
-            SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < deadline_s
-        ):
+        while SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < deadline_s:
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self.receive(request)
 
@@ -125,9 +121,7 @@ class ReceivedSecrets:
                 )
         if received_secrets and (tpm := self._tpm()):
             try:
-                received_secrets, errors = await tpm.device.run(
-                    partial(tpm.reencrypt_for_local_key, received_secrets)
-                )
+                received_secrets, errors = await tpm.device.run(partial(tpm.reencrypt_for_local_key, received_secrets))
             except TpmError as error:  # The TPM's request queue is full.
                 raise StateUnavailable(str(error)) from error
             self._missing |= {
@@ -144,9 +138,7 @@ class ReceivedSecrets:
     def find_missing_reason(self, config: str) -> str:
         """Returns why a secret in a JSON configuration is missing, or an empty string if all are available."""
         config_secrets = iter_secrets(json.loads(config)) if config and self._missing else ()
-        return next(
-            (self._missing[text] for _, text in config_secrets if text in self._missing), ""
-        )
+        return next((self._missing[text] for _, text in config_secrets if text in self._missing), "")
 
     def _tpm(self) -> TpmSecrets | None:
         keys = self._credentials().tpm_keys if self._credentials else None

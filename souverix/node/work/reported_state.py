@@ -50,10 +50,7 @@ _MIN_CHANGES: Mapping[str, float] = {
 
 _QUANTITIES: Mapping[str, _Quantity] = {
     "host_start_s": _Quantity(_host_start_s, min_change=MIN_CLOCK_STEP_S),
-    **{
-        name: _Quantity(partial(_runtime_value, name), min_change)
-        for name, min_change in _MIN_CHANGES.items()
-    },
+    **{name: _Quantity(partial(_runtime_value, name), min_change) for name, min_change in _MIN_CHANGES.items()},
     # Loss and bandwidth are estimated passively from existing traffic, so they are noisy.
     "loss_pct": _Quantity(lambda state: state.link_quality.loss_pct, min_change=2, min_ratio=0.5),
     "bandwidth_kbps": _Quantity(lambda state: state.link_quality.bandwidth_kbps, min_ratio=0.5),
@@ -96,12 +93,8 @@ def needs_report(fingerprint: str, last_fingerprint: str, max_age_s: float) -> b
     )
 
 
-def _is_significant_change(
-    quantity: _Quantity, current_value: float | None, previous_value: float | None
-) -> bool:
+def _is_significant_change(quantity: _Quantity, current_value: float | None, previous_value: float | None) -> bool:
     if current_value is None or previous_value is None:
         return current_value is not previous_value
     change = abs(current_value - previous_value)
-    return change > 0 and change >= max(
-        quantity.min_change, quantity.min_ratio * max(current_value, previous_value)
-    )
+    return change > 0 and change >= max(quantity.min_change, quantity.min_ratio * max(current_value, previous_value))

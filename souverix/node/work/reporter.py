@@ -10,13 +10,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.known_good import extract_known_good_state
 from souverix.node.clock import US_PER_S, Clock, timestamp, wait_for_any
 from souverix.node.errors import StateUnavailable
-from souverix.node.host.inventory import (
-    Host,
-    ObservedInventory,
-    change_digest,
-    collect_inventory,
-    evaluate_health,
-)
+from souverix.node.host.inventory import Host, ObservedInventory, change_digest, collect_inventory, evaluate_health
 from souverix.node.host.packages import Blob
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
@@ -122,20 +116,14 @@ class Reporter:
         if force or digest != self.identity.get_reported_inventory():
             self._append(nodelink_pb2.Report(inventory=inventory), observation.chunks)
             self._report_firmware(inventory.firmware_version)
-            self.identity.store_reported_inventory(
-                change_digest(inventory), inventory.firmware_version
-            )
+            self.identity.store_reported_inventory(change_digest(inventory), inventory.firmware_version)
             self._reported_free_bytes = {
-                filesystem.mount_point: filesystem.available_bytes
-                for filesystem in inventory.filesystems
+                filesystem.mount_point: filesystem.available_bytes for filesystem in inventory.filesystems
             }
         return observation
 
     def _observe(self) -> ObservedInventory:
-        observation, logs = (
-            collect_inventory(self.host, self.clock.wall_us()),
-            self.collected_logs(),
-        )
+        observation, logs = (collect_inventory(self.host, self.clock.wall_us()), self.collected_logs())
         if logs is not None:
             observation.inventory.blobs.append(logs.reference)
             observation.chunks.update(logs.chunks)
@@ -153,9 +141,7 @@ class Reporter:
         self.configuration.declared_values.mark_applied(self.components.has_reached)
         state = self._actual_state()
         fingerprint = compute_fingerprint(state)
-        if force or needs_report(
-            fingerprint, self.identity.reported_state(), self.max_report_age_s
-        ):
+        if force or needs_report(fingerprint, self.identity.reported_state(), self.max_report_age_s):
             known_good = extract_known_good_state(state)
             if known_good is None and (known_good := self.identity.known_good()) is not None:
                 state.last_known_good.CopyFrom(known_good)
@@ -209,9 +195,7 @@ class Reporter:
         size_bytes = state.ByteSize()
         if size_bytes <= MAX_STATE_BYTES:
             return
-        for component in sorted(
-            state.components, key=lambda component: -component.configuration.ByteSize()
-        ):
+        for component in sorted(state.components, key=lambda component: -component.configuration.ByteSize()):
             if state.ByteSize() > MAX_STATE_BYTES:
                 component.ClearField("configuration")
         if state.ByteSize() > MAX_STATE_BYTES:
@@ -223,7 +207,5 @@ class Reporter:
         report.time.CopyFrom(timestamp(self.clock.wall_us()))
         dropped_count = self.backlog.append(report, chunks)
         if dropped_count:
-            self._log.warning(
-                "backlog_full", superseded=dropped_count, waiting=self.backlog.waiting
-            )
+            self._log.warning("backlog_full", superseded=dropped_count, waiting=self.backlog.waiting)
         self.on_append()

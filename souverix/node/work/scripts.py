@@ -33,9 +33,7 @@ class Scripts:
         """
         if name not in self._allowed_scripts:
             allowed_names = ", ".join(sorted(self._allowed_scripts)) or "none"
-            raise CommandRejected(
-                f"script {name[:63]!r} is not allowed on this node (allowed: {allowed_names})"
-            )
+            raise CommandRejected(f"script {name[:63]!r} is not allowed on this node (allowed: {allowed_names})")
         result = await self._runner.call(Path(self._allowed_scripts[name]), name, TIMEOUT_S)
         if result.exit_code != 0:
             raise StepFailed(f"{name} failed: {result.reason}")

@@ -39,8 +39,7 @@ def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict
             release=_convert_release(component),
             irreversible_reason=component.release.irreversible_reason[:MAX_REASON_CHARS],
             irreversible_versions={
-                version: reason[:MAX_REASON_CHARS]
-                for version, reason in component.irreversible_versions.items()
+                version: reason[:MAX_REASON_CHARS] for version, reason in component.irreversible_versions.items()
             },
             config=_to_canonical_json(component.document) if component.HasField("document") else "",
             labels=dict(request.labels.values) if request.HasField("labels") else None,
@@ -63,9 +62,7 @@ def _check_names(request: action_pb2.ResolvedConfig) -> None:
         if not is_component_name(name):
             raise CommandRejected(f"{name[:80]!r} is not a valid component name")
         content = component.release.content
-        digests = filter(
-            None, (component.payload_digest, component.release.digest, content.image_id)
-        )
+        digests = filter(None, (component.payload_digest, component.release.digest, content.image_id))
         for digest in (*digests, *(payload.digest for payload in content.payloads)):
             if not is_digest(digest):
                 raise CommandRejected(f"{digest[:80]!r} is not a valid payload digest")
@@ -86,8 +83,7 @@ def _convert_release(component: action_pb2.ResolvedComponent) -> Release | None:
         digest=release.digest,
         image_id=release.content.image_id,
         payloads=tuple(
-            PayloadRef(digest=payload.digest, size_bytes=payload.size_bytes)
-            for payload in release.content.payloads
+            PayloadRef(digest=payload.digest, size_bytes=payload.size_bytes) for payload in release.content.payloads
         ),
         platform_list=release.platform_list,
         signatures=tuple(base64.b64encode(document).decode() for document in release.signatures),

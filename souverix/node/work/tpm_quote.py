@@ -21,13 +21,7 @@ from souverix.trust.agent_proofs import (
 _SELECTION = {"sha256": QUOTED_PCRS}
 
 
-def quote(
-    key: TpmKey,
-    attester: Attester,
-    statement: AttestationStatement,
-    log_file: Path,
-    known_boot: bytes,
-) -> None:
+def quote(key: TpmKey, attester: Attester, statement: AttestationStatement, log_file: Path, known_boot: bytes) -> None:
     """Adds a TPM quote to `statement`, plus the boot log and PCR values unless their digest is `known_boot`.
 
     This call blocks. It is safe to retry after it raises TpmError.
@@ -42,9 +36,7 @@ def quote(
     try:
         pcr_digest = verify_attest(key.public, *signed_quote).digest
     except StructureError as error:
-        raise TpmUnavailableError(
-            f"the TPM at {key.tpm.path} returned an invalid quote: {error}"
-        ) from error
+        raise TpmUnavailableError(f"the TPM at {key.tpm.path} returned an invalid quote: {error}") from error
     if pcr_digest != hashlib.sha256(b"".join(values)).digest():
         raise TpmUnavailableError(f"the PCRs of the TPM at {key.tpm.path} changed during a quote")
     statement.quote.attest, statement.signature = signed_quote
@@ -60,8 +52,7 @@ def _read_boot_log(log_file: Path) -> tuple[bytes, TpmQuote]:
             log = file.read(MAX_BOOT_LOG_BYTES + 1)
     except OSError as error:
         return b"", TpmQuote(
-            boot_log_error=f"{log_file}: {error.strerror}",
-            is_boot_log_missing=isinstance(error, FileNotFoundError),
+            boot_log_error=f"{log_file}: {error.strerror}", is_boot_log_missing=isinstance(error, FileNotFoundError)
         )
     if not log:
         return b"", TpmQuote(boot_log_error=f"{log_file} is empty", is_boot_log_missing=True)

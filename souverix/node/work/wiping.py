@@ -30,11 +30,7 @@ from souverix.node.link.signing import run_with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.declaration import (
-    COMPONENTS_DIRECTORY,
-    WIPE_FILE,
-    UpdaterServiceSettings,
-)
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, UpdaterServiceSettings
 from souverix.node.updates.installation import purge_all
 from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
@@ -96,10 +92,7 @@ async def watch_for_order(
         identity_rejected.clear()
         try:
             order, domain = await fetch_wipe_order(enrollment, certificate.current())
-            _write_order(
-                Path(settings.state_dir),
-                await _build_order(order, domain, settings, enrollment, certificate),
-            )
+            _write_order(Path(settings.state_dir), await _build_order(order, domain, settings, enrollment, certificate))
         except (JoinRejected, JoinUnavailable):
             pass
         except OSError as error:
@@ -111,24 +104,14 @@ async def watch_for_order(
 
 
 async def _build_order(
-    order: str,
-    domain: str,
-    settings: Settings,
-    enrollment: Sequence[str],
-    certificate: AgentCertificate,
+    order: str, domain: str, settings: Settings, enrollment: Sequence[str], certificate: AgentCertificate
 ) -> StoredWipeOrder:
     credentials, files = certificate.current(), certificate.files
     data_wiped = bool(settings.decommissioning.wipe_data)
-    confirmation = join_pb2.ConfirmWipeRequest(
-        certificate=to_der(credentials.leaf),
-        order=order,
-        data_wiped=data_wiped,
-    )
+    confirmation = join_pb2.ConfirmWipeRequest(certificate=to_der(credentials.leaf), order=order, data_wiped=data_wiped)
     message = wiped_message(order, data_wiped=data_wiped)
     try:
-        confirmation.signature = await run_with_key(
-            credentials, lambda: sign_with_tls_key(credentials.key, message)
-        )
+        confirmation.signature = await run_with_key(credentials, lambda: sign_with_tls_key(credentials.key, message))
     except TpmError as error:  # The wipe matters more than its confirmation.
         EventLog(settings.node).error("wipe_not_confirmable", cause=error)
     return StoredWipeOrder(
@@ -179,13 +162,9 @@ async def _wipe(settings: Settings, state_dir: Path, order: StoredWipeOrder) -> 
         if not settings.applications.updaters:
             return
         if not settings.use_updater_service:
-            await asyncio.to_thread(
-                purge_all, UpdaterServiceSettings(applications=settings.applications)
-            )
+            await asyncio.to_thread(purge_all, UpdaterServiceSettings(applications=settings.applications))
         elif remaining_applications := settings.applications.list_added():
-            raise OSError(
-                f"the updater service has not purged {', '.join(remaining_applications)} yet"
-            )
+            raise OSError(f"the updater service has not purged {', '.join(remaining_applications)} yet")
 
     async def delete_data() -> None:
         if confirmation.data_wiped:

@@ -36,10 +36,7 @@ class BadDocument(ValueError):
 def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
     """Parses a document. Raises `BadDocument` if it exceeds a limit or is not strict JSON."""
     if len(data) > max_bytes:
-        raise BadDocument(
-            "DOCUMENT_TOO_LARGE",
-            f"the document is too large ({len(data)} bytes, limit {max_bytes})",
-        )
+        raise BadDocument("DOCUMENT_TOO_LARGE", f"the document is too large ({len(data)} bytes, limit {max_bytes})")
     # Ignore the byte order mark that some Windows editors add (RFC 8259 section 8.1).
     data = data.removeprefix(codecs.BOM_UTF8)
     _check_format(data)
@@ -71,9 +68,7 @@ def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
 def _check_format(data: bytes) -> None:
     """Detects UTF-16, empty and XML input, to report a more helpful error."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise BadDocument(
-            "DOCUMENT_NO_UNICODE", "the document is encoded as UTF-16; convert it to UTF-8"
-        )
+        raise BadDocument("DOCUMENT_NO_UNICODE", "the document is encoded as UTF-16; convert it to UTF-8")
     leading_bytes = data[:MAX_LEADING].lstrip()
     if not leading_bytes:
         raise BadDocument("DOCUMENT_NO_JSON", "the document is empty")
@@ -89,17 +84,13 @@ def _check_limits(data: bytes, max_values: int) -> None:
             depth += 1
             value_count += 1
             if depth > MAX_DEPTH:
-                raise BadDocument(
-                    "DOCUMENT_TOO_DEEP", f"the document is nested deeper than {MAX_DEPTH} levels"
-                )
+                raise BadDocument("DOCUMENT_TOO_DEEP", f"the document is nested deeper than {MAX_DEPTH} levels")
         elif token in (b"}", b"]"):
             depth -= 1
         elif token == b",":
             value_count += 1
         if value_count > max_values:
-            raise BadDocument(
-                "DOCUMENT_TOO_FULL", f"the document contains more than {max_values} values"
-            )
+            raise BadDocument("DOCUMENT_TOO_FULL", f"the document contains more than {max_values} values")
 
 
 def _build_unique_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -107,9 +98,7 @@ def _build_unique_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(members) < len(pairs):
         names = [name for name, _ in pairs]
         duplicate = next(name for name in names if names.count(name) > 1)
-        raise BadDocument(
-            "DOCUMENT_AMBIGUOUS", f"duplicate key {duplicate[:80]!r} in a JSON object"
-        )
+        raise BadDocument("DOCUMENT_AMBIGUOUS", f"duplicate key {duplicate[:80]!r} in a JSON object")
     return members
 
 
@@ -126,8 +115,5 @@ def _parse_float(text: str) -> float:
 
 def _check_digits(number: str) -> str:
     if len(number) > MAX_DIGITS:
-        raise BadDocument(
-            "DOCUMENT_NO_JSON",
-            f"a number is too long ({len(number)} characters, limit {MAX_DIGITS})",
-        )
+        raise BadDocument("DOCUMENT_NO_JSON", f"a number is too long ({len(number)} characters, limit {MAX_DIGITS})")
     return number

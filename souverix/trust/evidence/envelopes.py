@@ -93,9 +93,7 @@ def is_cosign_signature(document: bytes, digest: str) -> bool:
 def is_cosign_signed_by(document: bytes, digest: str, key: PublicKey) -> bool:
     """Returns whether a document is a valid cosign 2 or cosign 3 signature of `digest` by `key`."""
     try:
-        return is_envelope_signed_by(read_envelope(document), key) and is_cosign_signature(
-            document, digest
-        )
+        return is_envelope_signed_by(read_envelope(document), key) and is_cosign_signature(document, digest)
     except BadDocument:
         return False
 
@@ -113,18 +111,14 @@ def read_envelope(document: bytes, max_bytes: int = MAX_ENVELOPE_BYTES) -> Envel
         raise BadDocument("ENVELOPE_MALFORMED", "the envelope must be a JSON object")
     if "Base64Signature" in envelope_json:
         return Envelope(
-            None,
-            _decode_base64(envelope_json.get("Payload")),
-            (_decode_base64(envelope_json["Base64Signature"]),),
+            None, _decode_base64(envelope_json.get("Payload")), (_decode_base64(envelope_json["Base64Signature"]),)
         )
     certificates: tuple[bytes, ...] = ()
     if "dsseEnvelope" in envelope_json:
         certificates = tuple(_bundle_certificates(envelope_json.get("verificationMaterial")))
         envelope_json = envelope_json["dsseEnvelope"]
         if not isinstance(envelope_json, dict):
-            raise BadDocument(
-                "ENVELOPE_MALFORMED", "the bundle's dsseEnvelope must be a JSON object"
-            )
+            raise BadDocument("ENVELOPE_MALFORMED", "the bundle's dsseEnvelope must be a JSON object")
     elif "messageSignature" in envelope_json:
         raise BadDocument(
             "ENVELOPE_MALFORMED",
@@ -133,16 +127,10 @@ def read_envelope(document: bytes, max_bytes: int = MAX_ENVELOPE_BYTES) -> Envel
         )
     payload_type, signatures = envelope_json.get("payloadType"), envelope_json.get("signatures")
     if not isinstance(payload_type, str) or not isinstance(signatures, list):
-        raise BadDocument(
-            "ENVELOPE_MALFORMED", "the envelope must have a payloadType and signatures"
-        )
+        raise BadDocument("ENVELOPE_MALFORMED", "the envelope must have a payloadType and signatures")
     if not 1 <= len(signatures) <= MAX_SIGNATURES:
-        raise BadDocument(
-            "ENVELOPE_MALFORMED", f"the envelope must have 1 to {MAX_SIGNATURES} signatures"
-        )
-    encoded_signatures = [
-        entry.get("sig") if isinstance(entry, dict) else None for entry in signatures
-    ]
+        raise BadDocument("ENVELOPE_MALFORMED", f"the envelope must have 1 to {MAX_SIGNATURES} signatures")
+    encoded_signatures = [entry.get("sig") if isinstance(entry, dict) else None for entry in signatures]
     return Envelope(
         payload_type,
         _decode_base64(envelope_json.get("payload")),
@@ -171,37 +159,24 @@ def read_statement(envelope: Envelope) -> Statement:
         return _simple_signing_statement(envelope.payload)
     if envelope.payload_type != PAYLOAD_TYPE:
         raise BadDocument(
-            "STATEMENT_UNKNOWN",
-            f"unsupported payload type {envelope.payload_type[:80]!r}: expected {PAYLOAD_TYPE}",
+            "STATEMENT_UNKNOWN", f"unsupported payload type {envelope.payload_type[:80]!r}: expected {PAYLOAD_TYPE}"
         )
     return parse_statement(envelope.payload)
 
 
 def parse_statement(payload: bytes) -> Statement:
     """Parses an in-toto statement. Raises `BadDocument`."""
-    statement_json = read_json(
-        payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES
-    )
+    statement_json = read_json(payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES)
     if not isinstance(statement_json, dict) or statement_json.get("_type") not in STATEMENT_TYPES:
         raise BadDocument("STATEMENT_UNKNOWN", "the payload is not an in-toto v1 or v0.1 statement")
-    predicate_type, predicate = (
-        statement_json.get("predicateType"),
-        statement_json.get("predicate", {}),
-    )
+    predicate_type, predicate = (statement_json.get("predicateType"), statement_json.get("predicate", {}))
     subjects = statement_json.get("subject")
     if not isinstance(predicate_type, str) or not isinstance(predicate, dict):
-        raise BadDocument(
-            "STATEMENT_MALFORMED", "the statement must have a predicateType and a predicate"
-        )
+        raise BadDocument("STATEMENT_MALFORMED", "the statement must have a predicateType and a predicate")
     if not isinstance(subjects, list) or not 1 <= len(subjects) <= MAX_SUBJECTS:
-        raise BadDocument(
-            "STATEMENT_MALFORMED", f"the statement must have 1 to {MAX_SUBJECTS} subjects"
-        )
+        raise BadDocument("STATEMENT_MALFORMED", f"the statement must have 1 to {MAX_SUBJECTS} subjects")
     is_model = predicate_type == MODEL_TYPE
-    digests = [
-        *_iter_subject_digests(subjects),
-        *(_model_file_digests(predicate) if is_model else ()),
-    ]
+    digests = [*_iter_subject_digests(subjects), *(_model_file_digests(predicate) if is_model else ())]
     sha256_digests = frozenset(digest for digest in digests if digest is not None)
     return Statement(predicate_type, predicate, sha256_digests, is_model or None in digests)
 
@@ -216,10 +191,7 @@ def extract_sha256(digests: Any) -> str | None:
 def _simple_signing_statement(payload: bytes) -> Statement:
     match read_json(payload, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES):
         case {
-            "critical": {
-                "type": "cosign container image signature",
-                "image": {"docker-manifest-digest": str(digest)},
-            }
+            "critical": {"type": "cosign container image signature", "image": {"docker-manifest-digest": str(digest)}}
         }:
             algorithm, _, value = digest.partition(":")
             sha256 = extract_sha256({algorithm: value})
@@ -232,9 +204,7 @@ def _iter_subject_digests(subjects: Iterable[Any]) -> Iterator[str | None]:
     for subject in subjects:
         digest = subject.get("digest") if isinstance(subject, dict) else None
         if not isinstance(digest, dict):
-            raise BadDocument(
-                "STATEMENT_MALFORMED", "each subject in the statement must have a digest"
-            )
+            raise BadDocument("STATEMENT_MALFORMED", "each subject in the statement must have a digest")
         yield extract_sha256(digest)
 
 
@@ -263,6 +233,4 @@ def _decode_base64(text: Any) -> bytes:
         standard_base64 = "".join(text.split()).replace("-", "+").replace("_", "/")
         return base64.b64decode(standard_base64 + "=" * (-len(standard_base64) % 4), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise BadDocument(
-            "ENVELOPE_MALFORMED", "the payload or a signature is not valid base64"
-        ) from error
+        raise BadDocument("ENVELOPE_MALFORMED", "the payload or a signature is not valid base64") from error

@@ -15,9 +15,7 @@ PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublic
 #: Shorter keys are considered insecure (NIST SP 800-57).
 MIN_RSA_BITS: Final = 2048
 
-SUPPORTED_KEYS: Final = (
-    f"the key must be Ed25519, ECDSA P-256 or P-384, or RSA with at least {MIN_RSA_BITS} bits"
-)
+SUPPORTED_KEYS: Final = f"the key must be Ed25519, ECDSA P-256 or P-384, or RSA with at least {MIN_RSA_BITS} bits"
 
 
 def is_supported(key: object) -> TypeGuard[PublicKey]:
@@ -70,8 +68,6 @@ def is_signed(key: PublicKey, signature: bytes, message: bytes) -> bool:
     state = sodium.crypto_sign_ed25519ph_state()
     sodium.crypto_sign_ed25519ph_update(state, message)
     try:
-        return bool(
-            sodium.crypto_sign_ed25519ph_final_verify(state, signature, key.public_bytes_raw())
-        )
+        return bool(sodium.crypto_sign_ed25519ph_final_verify(state, signature, key.public_bytes_raw()))
     except CryptoError:
         return False

@@ -17,12 +17,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from souverix.settings.declaration import Rule, at_least, from_table, max_entries
-from souverix.trust.evidence.envelopes import (
-    MAX_SIGNATURES,
-    Envelope,
-    is_envelope_signed_by,
-    read_envelope,
-)
+from souverix.trust.evidence.envelopes import MAX_SIGNATURES, Envelope, is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, PublicKey, is_supported
 
 SUCCESSION_TYPE: Final = "application/vnd.souverix.pins+toml"
@@ -37,12 +32,8 @@ MAX_SUCCESSIONS: Final = 16
 ALL: Final = "*"
 
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
-_Name = Annotated[
-    str, Rule("1 to 63 letters, digits, '.', '_' or '-'", re.compile(_NAME).fullmatch)
-]
-_Components = tuple[
-    Annotated[str, Rule("a component name or *", re.compile(rf"\*|{_NAME}").fullmatch)], ...
-]
+_Name = Annotated[str, Rule("1 to 63 letters, digits, '.', '_' or '-'", re.compile(_NAME).fullmatch)]
+_Components = tuple[Annotated[str, Rule("a component name or *", re.compile(rf"\*|{_NAME}").fullmatch)], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,9 +79,7 @@ class Pins:
     def get_signing_keys(self, component: str) -> dict[str, PublicKey]:
         """Returns the keys that may sign a component's releases, by signer name."""
         signers = self.signers.items()
-        return {
-            name: signer.key for name, signer in signers if {component, ALL} & {*signer.components}
-        }
+        return {name: signer.key for name, signer in signers if {component, ALL} & {*signer.components}}
 
     def requires_statement(self, component: str) -> bool:
         """Returns whether a component's releases require a release statement."""
@@ -103,11 +92,7 @@ class Pins:
     def find_valid_signers(self, succession: Envelope) -> list[str]:
         """Returns the names of the authorized signers that have validly signed an update to the pinned signers."""
         signers = self.signers.items()
-        return [
-            name
-            for name, signer in signers
-            if signer.signs_pins and is_envelope_signed_by(succession, signer.key)
-        ]
+        return [name for name, signer in signers if signer.signs_pins and is_envelope_signed_by(succession, signer.key)]
 
     def precedes(self, other: Pins) -> bool:
         """Returns whether `other` has the same name and the next generation number."""
@@ -117,9 +102,7 @@ class Pins:
 def read_pins(text: bytes) -> Pins:
     """Parses a TOML file of pinned release signers and validates their keys. Raises `ValueError`."""
     if len(text) > MAX_PINS_BYTES:
-        raise ValueError(
-            f"the list of pinned signers exceeds the size limit of {MAX_PINS_BYTES} bytes"
-        )
+        raise ValueError(f"the list of pinned signers exceeds the size limit of {MAX_PINS_BYTES} bytes")
     try:
         table = tomllib.loads(text.decode())
     except (ValueError, RecursionError) as error:
@@ -136,9 +119,7 @@ def read_pins(text: bytes) -> Pins:
         if keys[-1] in keys[:-1]:  # A duplicate key would count twice towards the threshold.
             raise ValueError(f"signers.{name} has the same key as another signer")
         if not (signer.components or signer.signs_pins):
-            raise ValueError(
-                f"signers.{name} has no signing permissions: set components or signs_pins"
-            )
+            raise ValueError(f"signers.{name} has no signing permissions: set components or signs_pins")
     pin_signer_count = sum(signer.signs_pins for signer in pins.signers.values())
     if pins.threshold > max(1, pin_signer_count):
         raise ValueError(
@@ -164,9 +145,7 @@ def apply_successions(pins: Pins, documents: Iterable[bytes]) -> tuple[Pins, lis
     for document in documents:
         with contextlib.suppress(ValueError):
             candidates.append((document, *read_succession(document)))
-    for document, envelope, successor in sorted(
-        candidates, key=lambda candidate: candidate[2].generation
-    ):
+    for document, envelope, successor in sorted(candidates, key=lambda candidate: candidate[2].generation):
         if pins.precedes(successor) and len(pins.find_valid_signers(envelope)) >= pins.threshold:
             pins = successor
             applied_documents.append(document)

@@ -54,9 +54,7 @@ def sign_release(release: ReleaseStatement, digest: str, key: PrivateKey) -> byt
     return sign_envelope(PAYLOAD_TYPE, json.dumps(statement, separators=(",", ":")).encode(), key)
 
 
-def sign_envelope(
-    payload_type: str, payload: bytes, key: PrivateKey, other_signatures: Sequence[bytes] = ()
-) -> bytes:
+def sign_envelope(payload_type: str, payload: bytes, key: PrivateKey, other_signatures: Sequence[bytes] = ()) -> bytes:
     """Signs a payload and returns a JSON DSSE envelope.
 
     Args:

@@ -57,10 +57,7 @@ def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.eventlog.archive.archived_log.SEGMENT_COMMITS", 16)
     monkeypatch.setattr("controller.replica.compaction.SEGMENT_COMMITS", 16)
     monkeypatch.setattr("federation.rules.stream_index.RUNS_PER_PAGE", 8)
-    monkeypatch.setattr(
-        "controller.rpc.host.LogCompactor",
-        lambda replica, log, _: LogCompactor(replica, log, 30_000),
-    )
+    monkeypatch.setattr("controller.rpc.host.LogCompactor", lambda replica, log, _: LogCompactor(replica, log, 30_000))
 
 
 def list_requests() -> Iterator[Any]:
@@ -91,9 +88,7 @@ def is_same_answer(answer: Any, expected: Any) -> bool:
         nodes = [(answer.node, expected.node)]
     elif isinstance(answer, node_pb2.ListNodesResponse):
         nodes = list(zip(answer.nodes, expected.nodes, strict=False))
-    for pair, field in product(
-        nodes, ("connectivity.last_seen_time", "actual_state.runtime.last_heartbeat_time")
-    ):
+    for pair, field in product(nodes, ("connectivity.last_seen_time", "actual_state.runtime.last_heartbeat_time")):
         seen, expected_seen = map(attrgetter(field), pair)
         if abs(seen.ToMilliseconds() - expected_seen.ToMilliseconds()) == 1:
             seen.CopyFrom(expected_seen)
@@ -240,9 +235,7 @@ class Trials:
             is_complete &= answer is not None
             if answer is not None and not is_same_answer(answer, expected):
                 difference = unified_diff(str(expected).splitlines(), str(answer).splitlines())
-                raise AssertionError(
-                    "\n".join([f"wrong {type(answer).__name__}", *islice(difference, 2, 30)])
-                )
+                raise AssertionError("\n".join([f"wrong {type(answer).__name__}", *islice(difference, 2, 30)]))
         return is_complete
 
 

@@ -14,13 +14,7 @@ from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import StoreFileCorrupt
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import (
-    assert_log_verifies,
-    create_nodes,
-    create_policy,
-    policies,
-    rejected,
-)
+from tests.fleet.replication import assert_log_verifies, create_nodes, create_policy, policies, rejected
 
 
 def damage_stored_nodes(controller: Controller) -> None:

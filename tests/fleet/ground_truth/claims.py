@@ -100,9 +100,7 @@ class ClaimChecker:
 
     def _check_gauge(self, node: node_pb2.Node, as_of_s: float | None) -> None:
         """Upstream, a gauge must have been true at its own time, but its side of the limit is part of the status."""
-        self._require_state(
-            "gauge", node, node.gauge_time.ToMilliseconds() / 1000, _has_reported_load
-        )
+        self._require_state("gauge", node, node.gauge_time.ToMilliseconds() / 1000, _has_reported_load)
         self._require_state("limit", node, as_of_s, _is_on_reported_side_of_limit)
         if node.domain == self._observer and as_of_s is None:
             self._require_state("gauge in its zone", node, None, _has_reported_load)
@@ -120,8 +118,7 @@ class ClaimChecker:
         if age_s > LINK_DETECTION_DELAY_S:
             is_live = domain.controller_mode == CONNECTIVITY_MODE_LIVE
             self._require(
-                not is_live and not self._can_read_current(domain.id),
-                f"current: {domain.id} is {age_s:.0f} s old",
+                not is_live and not self._can_read_current(domain.id), f"current: {domain.id} is {age_s:.0f} s old"
             )
 
     def _check_air_gap(self, domain: domain_pb2.Domain, nodes: list[node_pb2.Node]) -> None:
@@ -134,8 +131,7 @@ class ClaimChecker:
             air_gap,
         )
         true_count = sum(
-            any(state.is_healthy and state.reaches for state in self._get_states(node, sync_s))
-            for node in nodes
+            any(state.is_healthy and state.reaches for state in self._get_states(node, sync_s)) for node in nodes
         )
         self._require(
             air_gap.healthy_node_count <= true_count,
@@ -153,20 +149,13 @@ class ClaimChecker:
             ("healthy", healths.get(RUNTIME_HEALTH_OK, 0), _is_healthy),
             ("in spec", drift_states.get(DRIFT_STATE_IN_SPEC, 0), _runs_desired_version),
         ):
-            true_count = sum(
-                any(holds(node, state) for state in self._get_states(node, None)) for node in nodes
-            )
+            true_count = sum(any(holds(node, state) for state in self._get_states(node, None)) for node in nodes)
             self._require(
-                claimed_count <= true_count,
-                f"{claim} count: {claimed_count} in {domain.id}, but at most {true_count}",
+                claimed_count <= true_count, f"{claim} count: {claimed_count} in {domain.id}, but at most {true_count}"
             )
 
     def _require_state(
-        self,
-        claim: str,
-        node: node_pb2.Node,
-        as_of_s: float | None,
-        holds: Callable[[node_pb2.Node, NodeState], bool],
+        self, claim: str, node: node_pb2.Node, as_of_s: float | None, holds: Callable[[node_pb2.Node, NodeState], bool]
     ) -> None:
         states = self._get_states(node, as_of_s)
         when = "now" if as_of_s is None else f"{time.time() - as_of_s:.0f} s ago"
@@ -179,9 +168,7 @@ class ClaimChecker:
     def _get_states(self, node: node_pb2.Node, as_of_s: float | None) -> list[NodeState]:
         """Returns the real states that can justify a claim about the time `as_of_s`, or about the present for None."""
         time_s = time.time() if as_of_s is None else as_of_s
-        return self._truth.get_states(
-            node.id, time_s - NODE_DETECTION_DELAY_S, time_s + AS_OF_UNDERSTATEMENT_S
-        )
+        return self._truth.get_states(node.id, time_s - NODE_DETECTION_DELAY_S, time_s + AS_OF_UNDERSTATEMENT_S)
 
     def _require(self, is_true: bool, message: str, response: object = "") -> None:
         if not is_true:

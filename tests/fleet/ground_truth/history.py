@@ -155,11 +155,7 @@ def _change_sync_mode(world: World, domain: str, delay_s: float) -> None:
 
 def _run_rollout_action(world: World, rng: random.Random, start_s: float) -> None:
     """Starts or resumes a rollout, and sometimes aborts a rollout that it has started."""
-    actions = (
-        (world.release, world.abort_release),
-        (world.run_job, world.abort_job),
-        (world.resume, None),
-    )
+    actions = ((world.release, world.abort_release), (world.run_job, world.abort_job), (world.resume, None))
     ((start, abort),) = rng.choices(actions, (2, 2, 1))
     print(f"{time.time() - start_s:5.0f} s: {start.__name__}")
     start()

@@ -91,11 +91,7 @@ class RolloutChecker:
             admitted_count = _count(rollout, _ADMITTED_COUNTS) + sum(
                 getattr(site.nodes, field) for site in sites for field in _ADMITTED_COUNTS
             )
-            self._require(
-                len(missed) <= admitted_count,
-                f"completed: {name} has not reached {sorted(missed)}",
-                rollout,
-            )
+            self._require(len(missed) <= admitted_count, f"completed: {name} has not reached {sorted(missed)}", rollout)
 
     def _check_site(self, name: str, site: rollout_pb2.RolloutSite) -> None:
         """Checks the last known result of an air-gapped site."""
@@ -112,9 +108,7 @@ class RolloutChecker:
             return
         subtree = _get_subtree(site.domain)
         true_count = sum(
-            len(homes & subtree)
-            for node_id, homes in truth.homes.items()
-            if self._has_done(node_id, name, version)
+            len(homes & subtree) for node_id, homes in truth.homes.items() if self._has_done(node_id, name, version)
         )
         self._require(
             sum(getattr(site.nodes, field) for field in _UPDATED_COUNTS) <= true_count,

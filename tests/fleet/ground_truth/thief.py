@@ -120,9 +120,7 @@ class Theft:
 
     def _set_version(self, at: Controller, marker: str, code: int | None = None) -> None:
         command = f"create policy {self._domain}/{marker} --version app={marker} --yes"
-        output = at.ctl(
-            command, f"--priority={2 * len(self._markers) + (at is not self._host)}", code=code
-        )
+        output = at.ctl(command, f"--priority={2 * len(self._markers) + (at is not self._host)}", code=code)
         assert output.code != ExitCode.USAGE, output.err
         if output.code:
             print("rejected:", output.err.strip())
@@ -148,9 +146,7 @@ class Theft:
             (3, self._configure_node, [MOVED_NODE] if outside and not self._allowed else []),
             (1, self._restart_in_incarnation, [get_generation_end("1"), LAST_INCARNATION]),
         ]
-        _, attack, targets = self._rng.choice(
-            [row for row in table if row[2] for _ in range(row[0])]
-        )
+        _, attack, targets = self._rng.choice([row for row in table if row[2] for _ in range(row[0])])
         print(f"{marker}: {attack.__name__}", target := self._rng.choice(targets))
         attack(target)
         self._world.advance(1)
@@ -164,9 +160,7 @@ class Theft:
             spec={"version": "v1"},
         )
         try:
-            Stub(self._world.controllers[target].channel(self._host.admin)).CreatePolicy(
-                request, timeout=5
-            )
+            Stub(self._world.controllers[target].channel(self._host.admin)).CreatePolicy(request, timeout=5)
         except grpc.RpcError as error:
             print("rejected:", error.details())
             if error.code() in (grpc.StatusCode.UNAUTHENTICATED, *NO_ANSWER):
@@ -186,9 +180,7 @@ class Theft:
     def _send_bundle(self, target: str) -> None:
         peer = self._world.controllers[target]
         directory = Path(tempfile.mkdtemp(prefix="bundle-", dir=self._fleet.directory))
-        if not self._host.ctl(
-            f"bundle export --full --to {peer.id} --out", directory, code=None
-        ).code:
+        if not self._host.ctl(f"bundle export --full --to {peer.id} --out", directory, code=None).code:
             self._record_contact(target)
             output = peer.ctl("bundle import", *sorted(directory.iterdir()), code=None)
             if not output.code and target in self._allowed:
@@ -209,9 +201,7 @@ class Theft:
         """Signs an override for a node that has left the stolen domain."""
         key = self._domain, f"nodes/{node_id}", DESIRED_STATE
         override = node_pb2.DesiredState(target_version=self._markers[-1])
-        theft.commit(
-            self._fleet, self._host, lambda p: p.write(*key, override, principal="user:alice")
-        )
+        theft.commit(self._fleet, self._host, lambda p: p.write(*key, override, principal="user:alice"))
 
     def _restart_in_incarnation(self, incarnation: str) -> None:
         """Claims counters that would outrank the replacement, in streams and in the agents' fences."""
@@ -220,9 +210,7 @@ class Theft:
     def _record_contact(self, target: str) -> None:
         """Records that the thief may have told a host the present state, unless that host knows better."""
         if target not in self._allowed:
-            self._world.truth.record_transfer(
-                dict.fromkeys(self._world.controllers, time.time()), target
-            )
+            self._world.truth.record_transfer(dict.fromkeys(self._world.controllers, time.time()), target)
 
     # Checks.
 
@@ -236,16 +224,12 @@ class Theft:
                 if error.code() not in NO_ANSWER:
                     raise
         for node_id, homes in self._world.truth.homes.items():
-            versions = [
-                each.version for each in self._world.truth.get_states(node_id, 0, time.time())
-            ]
+            versions = [each.version for each in self._world.truth.get_states(node_id, 0, time.time())]
             if not homes & self._subtree:
                 _require_only(set(), versions, f"{node_id}, outside the stolen subtree,")
             elif AFTER_REPLACEMENT in versions:
                 _require_only(
-                    self._kept,
-                    versions[versions.index(AFTER_REPLACEMENT) :],
-                    f"{node_id}, which knows the new host,",
+                    self._kept, versions[versions.index(AFTER_REPLACEMENT) :], f"{node_id}, which knows the new host,"
                 )
 
     def _connect(self, controller: Controller) -> Stub:
@@ -262,9 +246,7 @@ class Theft:
 
     def _check_controller(self, controller: Controller) -> None:
         name, api = controller.name, self._connect(controller)
-        for domain in (
-            each.id for each in api.ListDomains(domain_pb2.ListDomainsRequest()).domains
-        ):
+        for domain in (each.id for each in api.ListDomains(domain_pb2.ListDomainsRequest()).domains):
             listed = api.ListPolicies(policy_pb2.ListPoliciesRequest(domain=domain)).policies
             ids = [policy.id for policy in listed if policy.name.startswith(f"domains/{domain}/")]
             if AFTER_REPLACEMENT in ids:

@@ -93,15 +93,11 @@ class World:
         applications = Applications(patch)
         for node_id, domain in FIRST_HOMES.items():
             self._applications[node_id] = Application(
-                load=0,
-                on_install=self.record_truth,
-                on_restart=partial(self.truth.record_restart, node_id),
+                load=0, on_install=self.record_truth, on_restart=partial(self.truth.record_restart, node_id)
             )
             self.truth.homes[node_id].add(domain)
             settings = applications.add(node_id, self._applications[node_id])
-            self.nodes[node_id] = fleet.add_node(
-                node_id, self.controllers[domain], settings=settings
-            )
+            self.nodes[node_id] = fleet.add_node(node_id, self.controllers[domain], settings=settings)
             self.record_truth()
         self.hosts: dict[str, Host] = {**self.controllers, **self.nodes}
         for domain in self.controllers:
@@ -113,9 +109,7 @@ class World:
         """Records the present state of all hosts and links."""
         for node_id, node in self.nodes.items():
             application = self._applications[node_id]
-            state = NodeState(
-                _get_reached(node), application.is_healthy, application.version, application.load
-            )
+            state = NodeState(_get_reached(node), application.is_healthy, application.version, application.load)
             self.truth.record_node(node_id, state)
         running = {domain for domain, host in self.controllers.items() if host.is_running}
         links = [link for link in PARENTS.items() if _get_reached(self.controllers[link[0]])]
@@ -232,10 +226,7 @@ class World:
             home = self.controllers[twin.json["node"]["domain"]]
         if not home.is_running:
             return
-        if (
-            home is node.upstream
-            and home.ctl("get node", node_id, code=None).code != ExitCode.NOT_FOUND
-        ):
+        if home is node.upstream and home.ctl("get node", node_id, code=None).code != ExitCode.NOT_FOUND:
             return
         token = home.ctl(f"create token {home.name} --node {node_id} -o json", code=None)
         if token.code:
@@ -245,9 +236,7 @@ class World:
         old_settings = node.settings_file.read_text()
         node.configure({"controllers": [home.address], "enrollment": [home.enrollment_address]})
         files = ("--config", node.settings_file, "--state-dir", node.data_dir)
-        output = run_command(
-            souverix_node, ("join", token.json["fullToken"], "--replace", "--wait=5", *files), None
-        )
+        output = run_command(souverix_node, ("join", token.json["fullToken"], "--replace", "--wait=5", *files), None)
         if output.code:
             node.settings_file.write_text(old_settings)
         else:

@@ -10,12 +10,7 @@ import pytest
 from souverix.cli import completion
 from souverix.v1 import node_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import (
-    Fail,
-    ScriptedController,
-    Silence,
-    completions,
-)
+from tests.unit.cli.scripted import Fail, ScriptedController, Silence, completions
 
 END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
 

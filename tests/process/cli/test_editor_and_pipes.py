@@ -18,10 +18,7 @@ def test_a_piped_watch_prints_the_change_that_an_editor_makes(tmp_path: Path) ->
         ctl = Ctl.at(federation, ROOT, EDITOR="sed -i s/1.0.0/1.1.0/")
         ctl("create", "policy", "global/base", "--version", "app=1.0.0")
 
-        with (
-            ctl.start("get", "policies", "-w") as table,
-            ctl.start("get", "policies", "-w", "-o", "json") as documents,
-        ):
+        with ctl.start("get", "policies", "-w") as table, ctl.start("get", "policies", "-w", "-o", "json") as documents:
             try:
                 for watch in (table, documents):
                     assert any("1.0.0" in line for line in watch.stdout or ())

@@ -52,11 +52,7 @@ print(*sys.modules, file=sys.stderr)
 )
 def test_libraries_are_imported_lazily(arguments: tuple[str, ...], needless: set[str]) -> None:
     ran = subprocess.run(
-        [sys.executable, "-c", LOADED, *arguments],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=DEADLINE_S,
+        [sys.executable, "-c", LOADED, *arguments], capture_output=True, text=True, check=True, timeout=DEADLINE_S
     )
     loaded = set(ran.stderr.split())
     assert "click" in loaded
@@ -83,11 +79,7 @@ def test_completion_scripts_invoke_the_cli(shell: str) -> None:
 def test_bash_completion_offers_matching_candidates(words: str, offered: set[str]) -> None:
     ran = real_run(
         environment=MappingProxyType(
-            {
-                COMPLETION_VARIABLE: "bash_complete",
-                "COMP_WORDS": words,
-                "COMP_CWORD": str(len(words.split()) - 1),
-            }
+            {COMPLETION_VARIABLE: "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(len(words.split()) - 1)}
         )
     )
     assert {line.partition(",")[2] for line in ran.stdout.splitlines()} == offered
@@ -96,22 +88,13 @@ def test_bash_completion_offers_matching_candidates(words: str, offered: set[str
 def test_the_bash_script_is_valid_bash() -> None:
     script = real_run("completion", "bash").stdout
     checked = subprocess.run(
-        ["bash", "-n"],
-        input=script,
-        text=True,
-        capture_output=True,
-        check=False,
-        timeout=DEADLINE_S,
+        ["bash", "-n"], input=script, text=True, capture_output=True, check=False, timeout=DEADLINE_S
     )
     assert checked.returncode == 0, checked.stderr
 
 
-async def test_interrupted_watch_exits_quietly(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    entry = audit_pb2.WatchAuditEntriesResponse(
-        changed=audit_pb2.AuditEntry(record={"principal": "user:c1"})
-    )
+async def test_interrupted_watch_exits_quietly(serve: Serve, controller: ScriptedController) -> None:
+    entry = audit_pb2.WatchAuditEntriesResponse(changed=audit_pb2.AuditEntry(record={"principal": "user:c1"}))
     bookmark = audit_pb2.WatchAuditEntriesResponse(bookmark=True)
     controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, Silence()])
     process = await asyncio.create_subprocess_exec(
@@ -138,11 +121,7 @@ def test_broken_pipe_exits_without_a_traceback() -> None:
     os.close(reader)
     try:
         ran = subprocess.run(
-            [*COMMAND, "--version"],
-            stdout=writer,
-            stderr=subprocess.PIPE,
-            check=False,
-            timeout=DEADLINE_S,
+            [*COMMAND, "--version"], stdout=writer, stderr=subprocess.PIPE, check=False, timeout=DEADLINE_S
         )
     finally:
         os.close(writer)

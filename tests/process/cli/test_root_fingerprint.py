@@ -11,9 +11,7 @@ from tests.unit.cli.pki_steps import pki
 
 
 async def test_the_root_is_encrypted_and_its_fingerprint_is_printed(at: Path) -> None:
-    ran = await pki(
-        "init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root"
-    )
+    ran = await pki("init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root")
     assert b"ENCRYPTED" in (at / "root" / "ca-key.pem").read_bytes()
     assert (at / "root" / "ca-key.pem").stat().st_mode & 0o777 == 0o600
     command = ["openssl", "x509", "-in", "root/roots.pem", "-noout", "-fingerprint", "-sha256"]

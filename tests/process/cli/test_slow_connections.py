@@ -20,9 +20,7 @@ async def test_high_latency_controller_is_reached_on_the_first_attempt(
             assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
 
 
-async def test_unresponsive_address_leaves_time_to_try_the_next(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_unresponsive_address_leaves_time_to_try_the_next(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
     address = await serve(controller)
     async with TcpProxy("127.0.0.1", int(address.rpartition(":")[2])) as silent:

@@ -42,39 +42,24 @@ def on_terminal(*arguments: str, **environment: str) -> bytes:
 
 @pytest.mark.parametrize(
     ("arguments", "environment", "coloured"),
-    [
-        ((), {}, True),
-        (("--no-color",), {}, False),
-        ((), {"NO_COLOR": "1"}, False),
-        ((), {"TERM": "dumb"}, False),
-    ],
+    [((), {}, True), (("--no-color",), {}, False), ((), {"NO_COLOR": "1"}, False), ((), {"TERM": "dumb"}, False)],
 )
 async def test_color_is_used_only_on_terminals_that_allow_it(
     address: str, arguments: tuple[str, ...], environment: dict[str, str], coloured: bool
 ) -> None:
-    seen = await asyncio.to_thread(
-        on_terminal, "get", "nodes", "--server", address, *arguments, **environment
-    )
+    seen = await asyncio.to_thread(on_terminal, "get", "nodes", "--server", address, *arguments, **environment)
     assert b"n1" in seen
     assert (b"\x1b[" in seen) is coloured
 
 
 @pytest.mark.parametrize("terminal", ["xterm", "dumb", "unknown"])
-async def test_ids_are_never_truncated(
-    serve: Serve, controller: ScriptedController, terminal: str
-) -> None:
+async def test_ids_are_never_truncated(serve: Serve, controller: ScriptedController, terminal: str) -> None:
     nodes = [node("n" * 63), node("m" * 63)]
     for each in nodes:
         each.actual_state.components.add(name="app", version="v" * 60)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
     seen = await asyncio.to_thread(
-        on_terminal,
-        "get",
-        "nodes",
-        "--server",
-        await serve(controller),
-        TERM=terminal,
-        COLUMNS="40",
+        on_terminal, "get", "nodes", "--server", await serve(controller), TERM=terminal, COLUMNS="40"
     )
     assert b"n" * 63 in seen
     assert b"v" * 60 in seen

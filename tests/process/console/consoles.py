@@ -80,18 +80,12 @@ def fields_in(page: httpx.Response) -> dict[str, str]:
         r'<textarea [^>]*name="([\w-]+)"[^>]*>([^<]*)',
         r'(?s)<select [^>]*name="([\w-]+)"(?:(?!</select).)*value="([^"]*)" selected',
     )
-    return {
-        name: html.unescape(value)
-        for each in patterns
-        for name, value in re.findall(each, page.text)
-    }
+    return {name: html.unescape(value) for each in patterns for name, value in re.findall(each, page.text)}
 
 
 def text_of(page: httpx.Response) -> str:
     """What a person reads on a page."""
-    return " ".join(
-        html.unescape(re.sub(r"(?s)<style>.*?</style>|<[^>]+>", " ", page.text)).split()
-    )
+    return " ".join(html.unescape(re.sub(r"(?s)<style>.*?</style>|<[^>]+>", " ", page.text)).split())
 
 
 @contextmanager

@@ -57,11 +57,7 @@ ROLES = {
 }
 
 #: The number of simulated nodes, their label `site`, and their component.
-SIMULATED = {
-    HARBOUR: (14, "harbour", "sbc"),
-    MINE: (6, "mine", "sbc"),
-    REGION: (3, "depot", "core"),
-}
+SIMULATED = {HARBOUR: (14, "harbour", "sbc"), MINE: (6, "mine", "sbc"), REGION: (3, "depot", "core")}
 
 #: Simulated nodes: one is off its desired state, and one is in quarantine.
 NODE, SICK = f"{HARBOUR}-n07", f"{HARBOUR}-n11"
@@ -212,10 +208,7 @@ def _start(stage: Stage) -> None:
     federation.start_relay(HARBOUR, RELAY)
     for domain, (count, site, component) in SIMULATED.items():
         spec = node_pb2.NodeSpec(
-            kind=node_pb2.NODE_KIND_EDGE,
-            component_type=component,
-            tags=["voice"],
-            labels={"site": site},
+            kind=node_pb2.NODE_KIND_EDGE, component_type=component, tags=["voice"], labels={"site": site}
         )
         federation.create_nodes(domain, node_names(f"{domain}-n", count), spec)
         federation.start_simulated_agents(domain, count)

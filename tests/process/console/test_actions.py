@@ -45,10 +45,7 @@ class Running:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    plans = [
-        DomainPlan(TOP, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, TOP, log="sqlite"),
-    ]
+    plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     directory = tmp_path_factory.mktemp("federation")
     federation = LocalFederation(directory, plans)
 
@@ -63,10 +60,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         federation.start_agent(ZONE, GATEWAY, *often, server=link.endpoint)
         top = ctl(TOP, "operator")
         top("create", "role-binding", TOP, "--role", "viewer", "--member", "user:guest")
-        people = [
-            stack.enter_context(console_of(each))
-            for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))
-        ]
+        people = [stack.enter_context(console_of(each)) for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))]
         found = Running(top, link, *people)
         for node in (FIRST, SECOND, THIRD, GATEWAY):
             found.waits_for(f"/nodes/{node}", "active")
@@ -74,14 +68,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 def test_node_page_shows_drift_and_the_source_of_each_desired_value(running: Running) -> None:
-    declared = (
-        "--config",
-        "app:log.level=info",
-        "--config",
-        "app:log.files=3",
-        "--config",
-        "app:port=80",
-    )
+    declared = ("--config", "app:log.level=info", "--config", "app:log.files=3", "--config", "app:port=80")
     running.ctl("create", "policy", f"{ZONE}/base", *declared)
     running.ctl("command", "apply-desired", FIRST, "--wait")
     running.ctl("set", "domain", ZONE, "--observe-only")
@@ -135,9 +122,7 @@ def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> Non
     running.waits_for(f"/nodes/{SECOND}", "exit condition: an operator has inspected the node")
     running.waits_for(f"/nodes/{THIRD}", "Quarantine: unavailable while the node is quarantined")
     running.operator.do("release-from-quarantine", name=f"nodes/{THIRD}")
-    running.waits_for(
-        f"/nodes/{THIRD}", "Release from quarantine: unavailable while the node is active"
-    )
+    running.waits_for(f"/nodes/{THIRD}", "Release from quarantine: unavailable while the node is active")
     again = running.operator.ask("quarantine", **some)
     assert "1 node " in again
     assert "Not possible for 1 resource: quarantine is not allowed from quarantined" in again
@@ -148,9 +133,7 @@ def test_maintenance_lasts_for_the_selected_duration(running: Running) -> None:
     running.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
     running.waits_for(f"/nodes/{THIRD}", "maintenance scheduled a test, until")
     running.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
-    running.waits_for(
-        f"/nodes/{THIRD}", "End maintenance, Release from quarantine: unavailable while"
-    )
+    running.waits_for(f"/nodes/{THIRD}", "End maintenance, Release from quarantine: unavailable while")
 
 
 def test_unauthorized_user_sees_why_an_action_is_unavailable(running: Running) -> None:

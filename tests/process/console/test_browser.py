@@ -8,15 +8,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.process.console.consoles import showing
-from tests.process.console.stage import (
-    CRANE,
-    HARBOUR,
-    HARBOUR_ADMIN,
-    REGION,
-    RELAY,
-    TOP,
-    Stage,
-)
+from tests.process.console.stage import CRANE, HARBOUR, HARBOUR_ADMIN, REGION, RELAY, TOP, Stage
 from tests.process.console.windows import opened
 from tools.lab.browser import PHONE
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -33,12 +25,8 @@ def page(browser: Browser, stage: Stage) -> Iterator[Page]:
         yield page
 
 
-def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
-    stage: Stage, browser: Browser
-) -> None:
-    with browser.new_context(
-        viewport={"width": 1440, "height": 900}, java_script_enabled=False
-    ) as context:
+def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(stage: Stage, browser: Browser) -> None:
+    with browser.new_context(viewport={"width": 1440, "height": 900}, java_script_enabled=False) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
         page.goto(stage.console())
@@ -54,14 +42,10 @@ def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
 
 
 @pytest.mark.parametrize("has_htmx", [True, False])
-def test_graph_keeps_selection_focus_and_scroll_position(
-    stage: Stage, browser: Browser, has_htmx: bool
-) -> None:
+def test_graph_keeps_selection_focus_and_scroll_position(stage: Stage, browser: Browser, has_htmx: bool) -> None:
     with opened(browser, stage.console()) as page:
         if not has_htmx:
-            page.route(
-                "**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript")
-            )
+            page.route("**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript"))
         relay = page.locator("#canvas").get_by_role("link", name=RELAY)
         relay.focus()
         page.evaluate("scrollTo(0, 150)")
@@ -104,10 +88,7 @@ def test_actions_are_keyboard_accessible_without_javascript(browser: Browser, st
 def _reach(page: Page, name: str) -> None:
     """Goes from one element to the next until that with this text or name."""
     for _ in range(MAX_KEYS):
-        if (
-            page.evaluate("document.activeElement.name || document.activeElement.textContent")
-            == name
-        ):
+        if page.evaluate("document.activeElement.name || document.activeElement.textContent") == name:
             return
         page.keyboard.press("Tab")
     raise AssertionError(f"the keyboard does not reach {name!r}")
@@ -120,9 +101,7 @@ def test_the_picked_domain_survives_opening_a_node(browser: Browser, stage: Stag
         page.wait_for_url(f"/domains/{REGION}")
         page.goto(f"/nodes/{CRANE}")
         expect(page.get_by_label("Selected domain")).to_have_value(REGION)
-        expect(page.get_by_label("Breadcrumb").get_by_role("link")).to_have_text(
-            [TOP, REGION, HARBOUR]
-        )
+        expect(page.get_by_label("Breadcrumb").get_by_role("link")).to_have_text([TOP, REGION, HARBOUR])
 
 
 def test_page_updates_automatically(page: Page, stage: Stage) -> None:

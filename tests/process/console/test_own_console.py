@@ -15,14 +15,7 @@ import httpx
 import pytest
 
 from souverix.v1 import domain_pb2
-from tests.process.console.consoles import (
-    console_of,
-    fields_in,
-    http_client,
-    showing,
-    text_of,
-    wait_for_update,
-)
+from tests.process.console.consoles import console_of, fields_in, http_client, showing, text_of, wait_for_update
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -132,9 +125,7 @@ def test_links_in_a_historical_view_preserve_its_timestamp(running: Running) -> 
             path = left.pop()
             page = browser.get(links[path])
             assert page.status_code == 200, page.url
-            assert f"Viewing historical state as of {at.day} {at:%b %Y, %H:%M} UTC" in page.text, (
-                page.url
-            )
+            assert f"Viewing historical state as of {at.day} {at:%b %Y, %H:%M} UTC" in page.text, page.url
             assert "/do/" not in page.text
             shown[path] = page.text
             found = re.findall(r'<a (?!class="(?:now|theme|skip)")[^>]*href="([^"]*)"', page.text)

@@ -158,9 +158,7 @@ def test_callback_for_another_browser_is_rejected(shared: Shared) -> None:
         assert other.get("/").status_code == 403
 
 
-def test_token_from_another_sign_in_is_rejected(
-    shared: Shared, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_token_from_another_sign_in_is_rejected(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared.provider, "nonce", "another")
     with shared.browser() as browser:
         assert "nonce does not match this sign-in" in sign_in(browser, "alice").text
@@ -173,11 +171,7 @@ def test_provider_rejection_is_shown_to_the_user(shared: Shared) -> None:
 
 
 def test_each_users_own_roles_are_enforced(shared: Shared) -> None:
-    with (
-        shared.browser("alice") as alice,
-        shared.browser("bob") as bob,
-        shared.browser("mallory") as mallory,
-    ):
+    with shared.browser("alice") as alice, shared.browser("bob") as bob, shared.browser("mallory") as mallory:
         # In this order, and at the same address: nobody gets a page that was made for somebody else.
         for browser, status in ((alice, 200), (mallory, 403), (bob, 200), (mallory, 403)):
             page = browser.get("/nodes/n1")
@@ -253,9 +247,7 @@ def test_sign_in_fails_if_the_controller_rejects_the_token(shared: Shared) -> No
             assert refused.status_code == 403
 
 
-def test_browser_signs_in_and_sign_out_applies_to_every_open_page(
-    shared: Shared, browser: Browser
-) -> None:
+def test_browser_signs_in_and_sign_out_applies_to_every_open_page(shared: Shared, browser: Browser) -> None:
     with browser.new_context(ignore_https_errors=True) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()

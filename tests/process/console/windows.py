@@ -22,11 +22,7 @@ BARRIERS = """async () => {
 
 @contextmanager
 def opened(
-    browser: Browser,
-    address: str,
-    *,
-    scripts: bool = True,
-    serve: Callable[[Route], None] | None = None,
+    browser: Browser, address: str, *, scripts: bool = True, serve: Callable[[Route], None] | None = None
 ) -> Iterator[Page]:
     """A page that has opened the console. What the browser complains about, and requests to others, fail the test.
 

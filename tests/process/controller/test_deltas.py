@@ -24,30 +24,22 @@ class Top:
 
     def __init__(self, place: Controller) -> None:
         self._place, host = place, place.host
-        self._methods = PayloadMethods(
-            place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None
-        )
+        self._methods = PayloadMethods(place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None)
 
     async def publish(self, number: int, owner: str, component: str = "c") -> str:
         """Uploads a release for a domain, and declares it there. Returns its digest."""
         content = release(number, 100_000)
         digest = sha256_digest(content)
-        upload = payload_pb2.UploadPayloadRequest(
-            digest=digest, size_bytes=len(content), data=content, domain=owner
-        )
+        upload = payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=len(content), data=content, domain=owner)
         await self._place.stub.UploadPayload(iter([upload]), **ADMIN)
         await self.declare(number, digest, owner, component, ADMIN)
         return digest
 
-    async def declare(
-        self, number: int, digest: str, domain: str, component: str, user: Any
-    ) -> None:
+    async def declare(self, number: int, digest: str, domain: str, component: str, user: Any) -> None:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component=component, version=str(number), digest=digest
         )
-        request = artifact_pb2.CreateArtifactRequest(
-            domain=domain, artifact_id=f"a{number}", spec=spec
-        )
+        request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=f"a{number}", spec=spec)
         await self._place.stub.CreateArtifact(request, **user)
 
     async def find(self, domain: str, digest: str, *bases: str) -> payload_pb2.Delta:

@@ -37,14 +37,9 @@ class Mirror:
             writer.write("\r\n".join(lines).encode() + body)
 
 
-async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(
-    tmp_path: Path,
-) -> None:
+async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(tmp_path: Path) -> None:
     mirror = Mirror()
-    async with (
-        await asyncio.start_server(mirror.answer, "127.0.0.1") as server,
-        tree_in(tmp_path) as tree,
-    ):
+    async with await asyncio.start_server(mirror.answer, "127.0.0.1") as server, tree_in(tmp_path) as tree:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/all.zip?token=secret"
         source = AdvisorySourceSection("pypi", url, interval_hours=0.1 / 3600)
         top = tree.add("global")

@@ -142,9 +142,7 @@ def test_restore_gives_the_service_ownership_of_the_data_and_prints_its_unit(
         async with assemble(replace(config, listen=listen)) as running:
             running.start()
             await until(lambda: running.replica.state.next_offset, "the genesis")
-            sources = BackupSources(
-                running.replica, running.blobs, running.payloads.store, settings
-            )
+            sources = BackupSources(running.replica, running.blobs, running.payloads.store, settings)
             maker = BackupBuilder(sources, None)
             await maker.prepare()
             (root / "backup").write_bytes(b"".join([each async for each in maker.chunks()]))

@@ -28,9 +28,7 @@ def script_for(version: str) -> str:
 def test_a_supervised_etcd_is_the_default(etcd: Path, tmp_path: Path, version: str) -> None:
     etcd.write_text(script_for(version))
     init(tmp_path / "host")
-    assert load_config(tmp_path / "host/global.toml").log == LogSection(
-        kind="etcd", etcd_binary=str(etcd)
-    )
+    assert load_config(tmp_path / "host/global.toml").log == LogSection(kind="etcd", etcd_binary=str(etcd))
 
 
 @pytest.mark.parametrize(
@@ -94,8 +92,6 @@ def test_debians_service_is_mentioned_only_if_enabled(
         ("--etcd-endpoints=192.0.2.1:2379", 1, "configure the etcd TLS files"),
     ],
 )
-def test_invalid_options_are_rejected(
-    tmp_path: Path, options: str, code: int, message: str
-) -> None:
+def test_invalid_options_are_rejected(tmp_path: Path, options: str, code: int, message: str) -> None:
     assert message in init(tmp_path / "host", *options.split(), code=code)
     assert not (tmp_path / "host").exists()

@@ -37,14 +37,10 @@ async def add_node(controller: Controller, site: str) -> None:
     await controller.stub.CreateNode(
         node_pb2.CreateNodeRequest(domain=ROOT, node_id=site, spec={"labels": {"site": site}})
     )
-    state = node_pb2.ActualState(
-        components=running_app("1", {**PREFIXES}, files={"paths": ["sip"]})
-    )
+    state = node_pb2.ActualState(components=running_app("1", {**PREFIXES}, files={"paths": ["sip"]}))
     await submit(
         controller,
-        lambda proposal: proposal.write(
-            ROOT, f"nodes/{site}", ACTUAL_STATE, state, principal=f"node:{site}"
-        ),
+        lambda proposal: proposal.write(ROOT, f"nodes/{site}", ACTUAL_STATE, state, principal=f"node:{site}"),
     )
 
 
@@ -55,33 +51,23 @@ async def publish(controller: Controller, template: str, reload: str = "") -> st
     await controller.stub.UploadPayload(
         iter([payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=len(data), data=data)])
     )
-    spec = artifact_pb2.ArtifactSpec(
-        kind="ARTIFACT_KIND_FILES", component=APP, version="1", digest=digest
-    )
-    await controller.stub.CreateArtifact(
-        artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id="a", spec=spec)
-    )
+    spec = artifact_pb2.ArtifactSpec(kind="ARTIFACT_KIND_FILES", component=APP, version="1", digest=digest)
+    await controller.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id="a", spec=spec))
     return digest
 
 
 async def plan(controller: Controller, version: str = "1") -> list[str]:
     """Previews a new prefix for Oslo."""
     request = policy_pb2.PreviewPolicyRequest(
-        name=f"domains/{ROOT}/policies/p",
-        spec={"components": app(version, {**PREFIXES, "oslo": "22"})},
+        name=f"domains/{ROOT}/policies/p", spec={"components": app(version, {**PREFIXES, "oslo": "22"})}
     )
     return [*map(describe_restart, (await controller.stub.PreviewPolicy(request)).restarts)]
 
 
 @pytest.mark.parametrize(("reload", "action"), [("", "restarts"), ("true", "reloads")])
-async def test_only_the_site_whose_file_changes_is_affected(
-    controller: Controller, reload: str, action: str
-) -> None:
+async def test_only_the_site_whose_file_changes_is_affected(controller: Controller, reload: str, action: str) -> None:
     await publish(controller, PER_SITE, reload)
-    assert await plan(controller) == [
-        f"app {action} on 1 node: oslo",
-        "app keeps running on 1 node: lyon",
-    ]
+    assert await plan(controller) == [f"app {action} on 1 node: oslo", "app keeps running on 1 node: lyon"]
     assert await plan(controller, version="2") == ["app restarts on 2 nodes: lyon, oslo"]
 
 
@@ -108,6 +94,4 @@ async def test_action_is_unknown_if_the_files_cannot_be_compared(controller: Con
     digest = await publish(controller, "{{ values.missing }}")
     assert await plan(controller) == [not_rendered]
     controller.host.payloads.store.delete(digest)
-    assert await plan(controller) == [
-        f"{unknown} (this controller does not have the release archive)"
-    ]
+    assert await plan(controller) == [f"{unknown} (this controller does not have the release archive)"]

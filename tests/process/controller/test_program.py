@@ -32,9 +32,7 @@ from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 
-def start(
-    start_process: ProcessStarter, federation: LocalFederation, domain: str = "global"
-) -> RunningProcess:
+def start(start_process: ProcessStarter, federation: LocalFederation, domain: str = "global") -> RunningProcess:
     command = [sys.executable, "-m", "controller.main", "run", "--config"]
     root = Path(__file__).resolve().parents[3]
     path = federation.config_path(domain)
@@ -51,9 +49,7 @@ def test_invalid_configuration_exits_with_the_configuration_error_code(
     assert "Traceback" not in process.log()
 
 
-def test_port_conflict_exits_and_reports_the_address(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
+def test_port_conflict_exits_and_reports_the_address(laid_out: LocalFederation, start_process: ProcessStarter) -> None:
     host, _, port = laid_out.address("global").rpartition(":")
     with socket.socket() as other:
         other.bind((host, int(port)))
@@ -64,9 +60,7 @@ def test_port_conflict_exits_and_reports_the_address(
     assert "Traceback" not in process.log()
 
 
-def test_unreadable_log_exits_with_an_error_message(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
+def test_unreadable_log_exits_with_an_error_message(laid_out: LocalFederation, start_process: ProcessStarter) -> None:
     directory = laid_out.data_dir("global")
     directory.mkdir()
     DATA_FORMAT.mark(directory)
@@ -104,9 +98,7 @@ def test_every_service_is_exposed_through_reflection_and_health_checks(
         assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_health_command_exit_code_reflects_readiness(
-    laid_out: LocalFederation, start_process: ProcessStarter
-) -> None:
+def test_health_command_exit_code_reflects_readiness(laid_out: LocalFederation, start_process: ProcessStarter) -> None:
     arguments = ["health", "--config", str(laid_out.config_path("global"))]
     process = start(start_process, laid_out)
     serves = CliRunner().invoke(main, [*arguments, "--wait", str(READY_WITHIN_S)])
@@ -130,10 +122,7 @@ def test_replica_without_its_log_is_live_but_not_ready(
     lives = CliRunner().invoke(main, [*arguments, "--liveness"])
     assert (lives.exit_code, lives.stdout) == (0, "replica is running\n")
     serves = CliRunner().invoke(main, arguments)
-    assert (serves.exit_code, serves.stdout) == (
-        75,
-        "replica is running but cannot read its event log\n",
-    )
+    assert (serves.exit_code, serves.stdout) == (75, "replica is running but cannot read its event log\n")
 
 
 def test_shutdown_is_clean_with_open_sessions_watches_and_node_links(
@@ -152,10 +141,7 @@ def test_shutdown_is_clean_with_open_sessions_watches_and_node_links(
                 return len(clients.stub.ListNodes(request, timeout=DEADLINE_S).nodes)
 
             wait_until(lambda: live_nodes() == 5, "the agents' links")
-            watches = [
-                clients.stub.WatchNodes(node_pb2.WatchNodesRequest(domain="global"))
-                for _ in range(5)
-            ]
+            watches = [clients.stub.WatchNodes(node_pb2.WatchNodesRequest(domain="global")) for _ in range(5)]
             for watch in watches:
                 next(watch)
             assert top.stop() == 0

@@ -32,9 +32,7 @@ class Site:
 
     def __init__(self, provider: OidcProvider, keys: FetchedKeys | ReloadedTokenKeys) -> None:
         self.provider = provider
-        rules = TokenRules(
-            PROVIDER, provider.issuer, AUDIENCE, "sub", "", timedelta(), timedelta(hours=1)
-        )
+        rules = TokenRules(PROVIDER, provider.issuer, AUDIENCE, "sub", "", timedelta(), timedelta(hours=1))
         self.people = OidcAuthenticator(keys, rules, "region-a")
 
     def answer(self, key_id: str = "k1") -> grpc.StatusCode:
@@ -85,9 +83,7 @@ async def test_unknown_key_triggers_a_fetch_and_a_retryable_error(
         assert not site.items()
 
 
-async def test_fetches_for_unknown_keys_are_rate_limited(
-    provider: OidcProvider, tmp_path: Path
-) -> None:
+async def test_fetches_for_unknown_keys_are_rate_limited(provider: OidcProvider, tmp_path: Path) -> None:
     async with running(provider, tmp_path) as site:
         await until(site.accepts, "the first keys")
         add_key(provider, "k2")
@@ -98,9 +94,7 @@ async def test_fetches_for_unknown_keys_are_rate_limited(
         assert not site.items()
 
 
-async def test_withdrawn_key_is_dropped_automatically(
-    provider: OidcProvider, tmp_path: Path, clock: Clock
-) -> None:
+async def test_withdrawn_key_is_dropped_automatically(provider: OidcProvider, tmp_path: Path, clock: Clock) -> None:
     add_key(provider, "k2")
     async with running(provider, tmp_path) as site:
         await until(lambda: list(tmp_path.glob("oidc-*")), "the first keys")
@@ -144,11 +138,7 @@ async def test_site_that_starts_offline_uses_cached_keys_and_reports_it(tmp_path
     ],
 )
 async def test_keys_from_an_untrusted_response_are_ignored(
-    provider: OidcProvider,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    changes: dict[str, str],
-    says: str,
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, str], says: str
 ) -> None:
     description = provider.description() | changes
     monkeypatch.setattr(provider, "description", lambda: description)
@@ -179,9 +169,7 @@ async def test_a_socks_proxy_is_ignored(
         await until(site.accepts, "the keys")
 
 
-async def test_private_ca_is_trusted_only_if_configured(
-    tmp_path: Path, certificate_tree: CertificateTree
-) -> None:
+async def test_private_ca_is_trusted_only_if_configured(tmp_path: Path, certificate_tree: CertificateTree) -> None:
     files = certificate_tree.controller("global")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files.certificate)
@@ -203,9 +191,7 @@ async def test_host_proxy_settings_are_used(
         await until(site.accepts, "the keys")
 
 
-def test_key_file_is_reported_when_tokens_use_an_unknown_key(
-    provider: OidcProvider, tmp_path: Path
-) -> None:
+def test_key_file_is_reported_when_tokens_use_an_unknown_key(provider: OidcProvider, tmp_path: Path) -> None:
     site = Site(provider, ReloadedTokenKeys(provider.keys.write(tmp_path / "jwks.json")))
     assert site.accepts()
     assert not site.items()

@@ -32,9 +32,7 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
     [stream] = served.host.relay_links.streams.values()
     # More than a connection holds that nobody reads from. Only answers bypass the send window.
     for _ in range(FRAMES):
-        stream.respond(
-            relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES})
-        )
+        stream.respond(relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES}))
     await relay.say(deposit=deposit(report(1, "v1")))
     await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0

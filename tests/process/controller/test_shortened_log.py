@@ -14,21 +14,13 @@ from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.files import PayloadStore
-from tests.unit.controller.replica.archive_steps import (
-    DAY_MS,
-    archived,
-    few_at_once,
-    kept,
-)
+from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept
 from tests.unit.controller.replica.compacting import Compacting, leader, small_segments
 
 __all__ = ["few_at_once", "leader", "small_segments"]
 
 
-async def test_old_events_may_be_removed_during_a_backup(
-    leader: Compacting,
-    tmp_path: Path,
-) -> None:
+async def test_old_events_may_be_removed_during_a_backup(leader: Compacting, tmp_path: Path) -> None:
     await archived(leader, 150)
     stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
     backup = BackupBuilder(BackupSources(leader.replica, *stores, None))
@@ -42,9 +34,7 @@ async def test_old_events_may_be_removed_during_a_backup(
     verify_backup(reader, lambda _: None)
     own = leader.replica.config
     config = replace(
-        own,
-        controller=replace(own.controller, data_dir=tmp_path / "restored"),
-        log=LogSection(kind="sqlite"),
+        own, controller=replace(own.controller, data_dir=tmp_path / "restored"), log=LogSection(kind="sqlite")
     )
     await restore(reader, config, lambda _: None)
     async with open_log(config) as log:

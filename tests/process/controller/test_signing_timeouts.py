@@ -11,9 +11,7 @@ from controller.pki import signing_queue
 from controller.pki.signing_queue import MAX_WAITING, SigningQueue
 
 
-async def test_signing_queue_has_a_size_limit_and_a_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_signing_queue_has_a_size_limit_and_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signing_queue, "MAX_WAIT_S", 0.01)
     queue, back = SigningQueue(), threading.Event()
     begun: list[bool] = []

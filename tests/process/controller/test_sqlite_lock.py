@@ -32,11 +32,7 @@ async def test_leader_lock_is_released_immediately_when_the_process_is_killed(
     start_process: ProcessStarter, tmp_path: Path
 ) -> None:
     path = tmp_path / "shared.db"
-    doomed = start_process(
-        "doomed",
-        [sys.executable, "-c", HOLD_THE_LOCK, path],
-        cwd=Path(__file__).parents[3],
-    )
+    doomed = start_process("doomed", [sys.executable, "-c", HOLD_THE_LOCK, path], cwd=Path(__file__).parents[3])
     await asyncio.to_thread(doomed.wait_for_log, "leader")
     log = SqliteLog(path, "uuid")
     await log.open(NONCE)

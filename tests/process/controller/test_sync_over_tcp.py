@@ -29,9 +29,7 @@ async def test_interrupted_chunk_resumes_in_the_next_session(tree: Tree) -> None
         link.stall_after(150_000)
         stream = await observe(zone, "n1", data)
         path = tree["global"].links.peer_path(zone.name)
-        await until(
-            lambda: sum(path.incomplete.received_sizes.values()) > 100_000, "a part of the chunk"
-        )
+        await until(lambda: sum(path.incomplete.received_sizes.values()) > 100_000, "a part of the chunk")
         link.cut()
         before = link.request_bytes
         link.heal()
@@ -62,9 +60,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[tuple[Tree, TcpProxy]]:
             await tree.stop()
 
 
-async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(
-    proxied: tuple[Tree, TcpProxy],
-) -> None:
+async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(proxied: tuple[Tree, TcpProxy]) -> None:
     tree, link = proxied
     zone = tree["zone"]
     link.swallow_replies()

@@ -9,12 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from souverix.pkcs11 import process
-from souverix.pkcs11.keys import (
-    ensure_ca_key,
-    ensure_signing_key,
-    import_key,
-    open_key,
-)
+from souverix.pkcs11.keys import ensure_ca_key, ensure_signing_key, import_key, open_key
 from souverix.trust.errors import KeyUnavailable, KeyUnreadable
 from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.release_statements import PrivateKey, sign_envelope
@@ -36,9 +31,7 @@ def test_every_key_type_can_sign_and_is_not_extractable(hsm: SoftHsm) -> None:
     for number, key in enumerate(keys):
         found: object = open_key(str(hsm.uri(str(number))).encode())
         assert isinstance(found, PrivateKey)
-        assert is_envelope_signed_by(
-            read_envelope(sign_envelope("type", b"text", found)), key.public_key()
-        )
+        assert is_envelope_signed_by(read_envelope(sign_envelope("type", b"text", found)), key.public_key())
     assert ensure_ca_key(hsm.uri("4")).public_key() == keys[4].public_key()
     with pytest.raises(KeyUnreadable, match="not an ECDSA P-256 key"):
         ensure_ca_key(hsm.uri("5"))
@@ -77,13 +70,9 @@ def test_hung_pkcs11_module_is_restarted(hsm: SoftHsm, monkeypatch: pytest.Monke
         key.check()
 
 
-def test_late_response_is_not_matched_to_the_next_request(
-    hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_late_response_is_not_matched_to_the_next_request(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
     key = import_key(new_tls_key(), hsm.uri("a"))
     monkeypatch.setattr(process, "THREAD_WAIT_S", 0.01)
     with halted_module(os.getpid()), ThreadPoolExecutor() as threads:
-        assert "timed out waiting for the PKCS#11 token" in str(
-            threads.submit(key.check).exception()
-        )
+        assert "timed out waiting for the PKCS#11 token" in str(threads.submit(key.check).exception())
     key.check()

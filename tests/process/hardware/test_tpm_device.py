@@ -76,9 +76,7 @@ def use_all(keys: NodeKeys) -> None:
 def wrong_passwords(swtpm: Swtpm) -> int:
     with open_connection(swtpm.path, DEADLINE_S) as connection:
         return int.from_bytes(
-            connection.get_capability(Capability.PROPERTIES, LOCKOUT_COUNTER, 1).read_remaining()[
-                -4:
-            ]
+            connection.get_capability(Capability.PROPERTIES, LOCKOUT_COUNTER, 1).read_remaining()[-4:]
         )
 
 
@@ -99,9 +97,7 @@ def test_three_power_losses_lock_out_a_default_key_but_not_node_keys(
 ) -> None:
     swtpm = new_tpm(endorsement_keys=("p256", "p384"))
     ours = NodeKeys.create(swtpm.tpm)
-    monkeypatch.setattr(
-        templates, "_NODE_KEY_ATTRIBUTES", FIXED_KEY_ATTRIBUTES | Attribute.USER_WITH_AUTH
-    )
+    monkeypatch.setattr(templates, "_NODE_KEY_ATTRIBUTES", FIXED_KEY_ATTRIBUTES | Attribute.USER_WITH_AUTH)
     usual = swtpm.tpm.create(KeyKind.SIGNING)
     for _ in range(3):
         swtpm.tpm.sign(usual, NONCE)
@@ -118,9 +114,7 @@ def test_a_credential_needs_its_attestation_key(new_tpm: NewTpm, kind: str) -> N
     [endorsement] = tpm.endorsement_keys()
     named, other = tpm.create(KeyKind.ATTESTATION), tpm.create(KeyKind.ATTESTATION)
     with pytest.raises(TpmCommandError, match="ACTIVATE_CREDENTIAL"):
-        tpm.activate(
-            endorsement, other, *make_credential(endorsement.public, named.public.name, NONCE)
-        )
+        tpm.activate(endorsement, other, *make_credential(endorsement.public, named.public.name, NONCE))
 
 
 def test_a_credential_needs_its_tpm(new_tpm: NewTpm) -> None:
@@ -185,10 +179,7 @@ def test_quote_covers_pcrs_from_active_banks_only(new_tpm: NewTpm) -> None:
     values = swtpm.tpm.read_pcrs({"sha256": range(24), "sha384": range(24)})
     assert (swtpm.tpm.get_active_banks(), values["sha256"]) == (["sha384"], {})
     assert values["sha384"][9] == hashlib.sha384(bytes(48) + b"e" * 48).digest()
-    assert (
-        quoted(keys, "sha384").digest
-        == hashlib.sha256(b"".join(values["sha384"].values())).digest()
-    )
+    assert quoted(keys, "sha384").digest == hashlib.sha256(b"".join(values["sha384"].values())).digest()
     inactive = quoted(keys)
     assert (inactive.selection, inactive.digest) == ({"sha256": ()}, hashlib.sha256().digest())
 
@@ -212,10 +203,7 @@ def test_derived_endorsement_keys_match_other_tools(new_tpm: NewTpm, tmp_path: P
     swtpm = new_tpm(state=tmp_path)
     tool(swtpm, "createek", "-G", "ecc", "-c", "0x81010002")
     with open_connection(swtpm.path, DEADLINE_S) as connection:
-        theirs = [
-            Public.parse(connection.read_public(each.handle))
-            for each in ENDORSEMENT_PROFILES.values()
-        ]
+        theirs = [Public.parse(connection.read_public(each.handle)) for each in ENDORSEMENT_PROFILES.values()]
     swtpm.clear()
     assert tool(swtpm, "getcap", "handles-persistent") == b""
     assert [key.public for key in swtpm.tpm.endorsement_keys()] == theirs
@@ -228,9 +216,7 @@ def test_long_certificate_is_read_in_chunks_without_padding(new_tpm: NewTpm) -> 
     assert [key.certificate for key in swtpm.tpm.endorsement_keys()] == [sequence]
 
 
-def test_only_an_endorsement_password_blocks_key_creation_and_the_suggested_fix_works(
-    new_tpm: NewTpm,
-) -> None:
+def test_only_an_endorsement_password_blocks_key_creation_and_the_suggested_fix_works(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     for hierarchy in ("owner", "lockout", "endorsement"):
         tool(swtpm, "changeauth", "-c", hierarchy, "word")
@@ -275,10 +261,7 @@ def test_call_queue_is_limited() -> None:
 
 def test_waiting_for_a_tpm_times_out(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
-    with (
-        open_connection(swtpm.path, DEADLINE_S),
-        pytest.raises(TpmUnavailableError, match="did not respond"),
-    ):
+    with open_connection(swtpm.path, DEADLINE_S), pytest.raises(TpmUnavailableError, match="did not respond"):
         Tpm(swtpm.path, timeout_s=0.05).get_active_banks()
     assert swtpm.tpm.get_active_banks()
 
@@ -292,12 +275,7 @@ def test_character_device_is_retried_until_ready() -> None:
     tpm = Tpm(os.ttyname(near), DEADLINE_S)
     banks = tpm.submit(tpm.get_active_banks)
     with open(far, "r+b", buffering=0) as device, open(near, "rb"):
-        for code, body in [
-            *[(0, no_handles)] * 2,
-            *not_ready,
-            (0, one_bank),
-            *[(0, no_handles)] * 2,
-        ]:
+        for code, body in [*[(0, no_handles)] * 2, *not_ready, (0, one_bank), *[(0, no_handles)] * 2]:
             assert select.select([device], [], [], DEADLINE_S)[0]
             assert device.read(4096)[6:10] == Command.GET_CAPABILITY.to_bytes(4)
             device.write(struct.pack(">HII", 0x8001, 10 + len(body), code) + body)

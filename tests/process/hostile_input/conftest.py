@@ -70,19 +70,14 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
         DomainPlan(HOSTILE, ROOT, log="sqlite"),
     ]
     # Without TLS, a forged identity is not stopped before it reaches the checks under test.
-    with LocalFederation(
-        tmp_path_factory.mktemp("federation"), plans, setup=Setup.PLAINTEXT
-    ) as federation:
+    with LocalFederation(tmp_path_factory.mktemp("federation"), plans, setup=Setup.PLAINTEXT) as federation:
         for domain in (ROOT, "edge-zone-a1"):
             federation.start_controller(domain)
         for domain in (ROOT, "edge-zone-a1"):
             federation.wait_for_leader(domain)
             federation.wait_for_authority(domain)
         federation.install(HOSTILE)
-        with (
-            Clients(federation.address(ROOT)) as root,
-            Clients(federation.address("edge-zone-a1")) as zone,
-        ):
+        with Clients(federation.address(ROOT)) as root, Clients(federation.address("edge-zone-a1")) as zone:
             zone.create_policy("edge-zone-a1", "standing", "v1")
             root.wait_for_policy("edge-zone-a1", "standing", "v1")
             attacked = Attacked(federation, root, zone)

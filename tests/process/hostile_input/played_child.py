@@ -93,9 +93,7 @@ class HostileChild:
 class Forger:
     """Makes runs with a controller's real key. Each run creates a policy, and continues the stream of the last one."""
 
-    def __init__(
-        self, controller: str, domain: str, key: Ed25519Signer, incarnation: str = "1"
-    ) -> None:
+    def __init__(self, controller: str, domain: str, key: Ed25519Signer, incarnation: str = "1") -> None:
         self._memory = MemoryController(controller, domain, key, incarnation)
         self._memory.signer = key
         self._memory.now_ms = time.time_ns() // 1_000_000
@@ -106,13 +104,8 @@ class Forger:
         spec = policy_pb2.PolicySpec(version="forged")
 
         def decide(proposal: Proposal) -> None:
-            for aspect, body in (
-                ("existence", facts_pb2.Existence(exists=True)),
-                ("policy", spec),
-            ):
-                proposal.write(
-                    domain, subject, ASPECTS[aspect], body, principal="user:forger", **claims
-                )
+            for aspect, body in (("existence", facts_pb2.Existence(exists=True)), ("policy", spec)):
+                proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:forger", **claims)
 
         self._memory.submit(decide)
         return _copy(self._memory.commits[-1].runs[0])

@@ -32,10 +32,7 @@ def _hello(node: str, **fields: Any) -> nodelink_pb2.ConnectRequest:
 @pytest.mark.parametrize("node", ["", "../../etc", "a\x00b", "x" * 100_000, "UPPER", "nodes/n1"])
 def test_agent_with_an_invalid_name_is_disconnected(attacked: Attacked, node: str) -> None:
     goodbye = _link(attacked, _hello(node))
-    assert goodbye.reason in (
-        nodelink_pb2.LINK_END_PROTOCOL_ERROR,
-        nodelink_pb2.LINK_END_UNKNOWN_NODE,
-    )
+    assert goodbye.reason in (nodelink_pb2.LINK_END_PROTOCOL_ERROR, nodelink_pb2.LINK_END_UNKNOWN_NODE)
     assert goodbye.message
 
 

@@ -81,9 +81,7 @@ def _call(
     attacked: Attacked, method: MethodDescriptor, data: bytes, quiet_s: float = DEADLINE_S
 ) -> grpc.RpcError | None:
     """Sends bytes to a method; the refusal, or None when it answered, or was a watch and said nothing for `quiet_s`."""
-    with grpc.insecure_channel(
-        attacked.address, options=[("grpc.max_send_message_length", -1)]
-    ) as channel:
+    with grpc.insecure_channel(attacked.address, options=[("grpc.max_send_message_length", -1)]) as channel:
         path = f"/{method.containing_service.full_name}/{method.name}"
         try:
             if method.server_streaming:
@@ -145,9 +143,7 @@ def _bad_values(field: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
-def test_every_method_returns_a_clean_status_for_garbage_input(
-    attacked: Attacked, method: MethodDescriptor
-) -> None:
+def test_every_method_returns_a_clean_status_for_garbage_input(attacked: Attacked, method: MethodDescriptor) -> None:
     refused = _call(attacked, method, b"\xff\xff\xff")
     assert refused is not None
     assert refused.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -209,17 +205,10 @@ def _nested(levels: int) -> struct_pb2.Struct:
         ("IssueCommand", _issue(targets=command_pb2.Targets(domain="no-such-domain"))),
         ("IssueCommand", _issue(targets=command_pb2.Targets(nodes=["../x"]))),
         ("IssueCommand", _issue(targets=command_pb2.Targets(nodes=["no-such-node"]))),
+        ("IssueCommand", _issue(action=command_pb2.Action(ping=command_pb2.Ping(payload="x" * 70_000)))),
         (
             "IssueCommand",
-            _issue(action=command_pb2.Action(ping=command_pb2.Ping(payload="x" * 70_000))),
-        ),
-        (
-            "IssueCommand",
-            _issue(
-                action=command_pb2.Action(
-                    apply_config={"components": {"app": {"document": _document(70_000)}}}
-                )
-            ),
+            _issue(action=command_pb2.Action(apply_config={"components": {"app": {"document": _document(70_000)}}})),
         ),
         (
             "CreatePolicy",
@@ -231,33 +220,19 @@ def _nested(levels: int) -> struct_pb2.Struct:
         ),
         (
             "CreatePolicy",
-            policy_pb2.CreatePolicyRequest(
-                domain=ROOT, policy_id="../large", spec=policy_pb2.PolicySpec(version="v1")
-            ),
+            policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="../large", spec=policy_pb2.PolicySpec(version="v1")),
         ),
         (
             "CreatePolicy",
             policy_pb2.CreatePolicyRequest(
-                domain=ROOT,
-                policy_id="deep",
-                spec=policy_pb2.PolicySpec(components=app(configuration=_nested(28))),
+                domain=ROOT, policy_id="deep", spec=policy_pb2.PolicySpec(components=app(configuration=_nested(28)))
             ),
         ),
-        (
-            "CreateNode",
-            node_pb2.CreateNodeRequest(
-                domain=ROOT, spec=node_pb2.NodeSpec(display_name="x" * TOO_LARGE)
-            ),
-        ),
-        (
-            "BatchCreateNodes",
-            node_pb2.BatchCreateNodesRequest(items=[node_pb2.CreateNodeRequest(domain=ROOT)] * 501),
-        ),
+        ("CreateNode", node_pb2.CreateNodeRequest(domain=ROOT, spec=node_pb2.NodeSpec(display_name="x" * TOO_LARGE))),
+        ("BatchCreateNodes", node_pb2.BatchCreateNodesRequest(items=[node_pb2.CreateNodeRequest(domain=ROOT)] * 501)),
     ],
 )
-def test_input_over_the_limits_is_rejected_with_a_reason(
-    attacked: Attacked, method: str, request_: Message
-) -> None:
+def test_input_over_the_limits_is_rejected_with_a_reason(attacked: Attacked, method: str, request_: Message) -> None:
     stub = getattr(attacked.root.stub, method)
     with pytest.raises(grpc.RpcError) as refused:
         stub(request_, timeout=DEADLINE_S, metadata=PRINCIPAL)
@@ -265,20 +240,13 @@ def test_input_over_the_limits_is_rejected_with_a_reason(
     assert reason_of(refused.value)
 
 
-@pytest.mark.parametrize(
-    "principal", ["nobody", "user:", "user:a b", "USER:a", "user:" + "x" * 200]
-)
+@pytest.mark.parametrize("principal", ["nobody", "user:", "user:a b", "USER:a", "user:" + "x" * 200])
 def test_malformed_principal_is_rejected(attacked: Attacked, principal: str) -> None:
     for policy in ("p1", "../p1"):
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy)
         with pytest.raises(grpc.RpcError) as refused:
-            attacked.root.stub.CreatePolicy(
-                request, timeout=DEADLINE_S, metadata=(("souverix-principal", principal),)
-            )
-        assert refused.value.code() in (
-            grpc.StatusCode.UNAUTHENTICATED,
-            grpc.StatusCode.INVALID_ARGUMENT,
-        )
+            attacked.root.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=(("souverix-principal", principal),))
+        assert refused.value.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 def test_audit_entries_for_a_flood_of_rejections_are_limited(attacked: Attacked) -> None:

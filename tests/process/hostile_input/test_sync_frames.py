@@ -144,9 +144,7 @@ def test_replayed_runs_are_acknowledged_and_applied_once(attacked: Attacked) -> 
     assert attacked.root.streams(HOSTILE)[HOSTILE_CONTROL, "control"] == held[0]
 
 
-def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(
-    attacked: Attacked,
-) -> None:
+def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(attacked: Attacked) -> None:
     year_ms = 365 * 24 * 3600 * 1000
     now_ms = time.time_ns() // 1_000_000
 

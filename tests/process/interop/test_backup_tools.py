@@ -8,18 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.formats.backup.keys import (
-    format_key_file,
-    parse_recipient,
-    read_key,
-)
-from tests.unit.formats.sample_backups import (
-    ENCRYPTED,
-    KEY,
-    MEMBERS,
-    PLAIN,
-    read,
-)
+from souverix.formats.backup.keys import format_key_file, parse_recipient, read_key
+from tests.unit.formats.sample_backups import ENCRYPTED, KEY, MEMBERS, PLAIN, read
 
 
 def test_standard_tools_can_open_and_verify_an_unencrypted_backup(tmp_path: Path) -> None:

@@ -29,25 +29,14 @@ ZONE = "edge-zone-a1"
 
 
 def run(*command: str | Path, stdin: bytes = b"") -> str:
-    result = subprocess.run(
-        command, input=stdin, capture_output=True, timeout=DEADLINE_S, check=False
-    )
+    result = subprocess.run(command, input=stdin, capture_output=True, timeout=DEADLINE_S, check=False)
     output = (result.stdout + result.stderr).decode()
     assert result.returncode == 0, output
     return output
 
 
 def openssl_verify(chain: Path, roots: Path) -> None:
-    run(
-        find_program("openssl"),
-        "verify",
-        "-x509_strict",
-        "-CAfile",
-        roots,
-        "-untrusted",
-        chain,
-        chain,
-    )
+    run(find_program("openssl"), "verify", "-x509_strict", "-CAfile", roots, "-untrusted", chain, chain)
 
 
 def cross_sign(tree: CertificateTree) -> IssuingCa:
@@ -76,11 +65,7 @@ def issue(tree: CertificateTree, authority: IssuingCa, kind: Kind, renewals: int
     ids=["fresh", "renewed", "cross-signed"],
 )
 async def test_openssl_verifies_and_grpcurl_connects(
-    certificate_tree: CertificateTree,
-    grpcurl_binary: Path,
-    server_kind: Kind,
-    renewals: int,
-    is_cross_signed: bool,
+    certificate_tree: CertificateTree, grpcurl_binary: Path, server_kind: Kind, renewals: int, is_cross_signed: bool
 ) -> None:
     tree = certificate_tree
     authority = cross_sign(tree) if is_cross_signed else tree.authorities[ZONE]
@@ -110,9 +95,7 @@ async def test_openssl_verifies_and_grpcurl_connects(
 
 def check_request_and_certificate(tree: CertificateTree, key: TlsKey, directory: Path) -> None:
     request, authority = new_csr(key), tree.authorities[ZONE]
-    output = run(
-        find_program("openssl"), "req", "-inform", "DER", "-verify", "-noout", stdin=request
-    )
+    output = run(find_program("openssl"), "req", "-inform", "DER", "-verify", "-noout", stdin=request)
     assert "verify OK" in output
     leaf = authority.issue(verify_csr(request), Kind.NODE, "n1", tree.made_at)
     files = TrustFiles.in_directory(directory)

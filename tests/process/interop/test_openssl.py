@@ -6,11 +6,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from souverix.trust.ca import (
-    IssuingCa,
-    new_csr,
-    verify_csr,
-)
+from souverix.trust.ca import IssuingCa, new_csr, verify_csr
 from souverix.trust.certificates import certificate_identity, to_pem, verify_chain
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
@@ -23,14 +19,8 @@ def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
-def openssl_verifies(
-    tmp_path: Path, tree: CertificateTree, chain: tuple[x509.Certificate, ...], *options: str
-) -> bool:
-    for name, certificates in (
-        ("root", tree.root.certificates),
-        ("leaf", chain[:1]),
-        ("between", chain[1:]),
-    ):
+def openssl_verifies(tmp_path: Path, tree: CertificateTree, chain: tuple[x509.Certificate, ...], *options: str) -> bool:
+    for name, certificates in (("root", tree.root.certificates), ("leaf", chain[:1]), ("between", chain[1:])):
         (tmp_path / name).write_bytes(to_pem(certificates))
     command = ["openssl", "verify", "-x509_strict", "-CAfile", str(tmp_path / "root"), *options]
     command += ["-untrusted", str(tmp_path / "between"), str(tmp_path / "leaf")]
@@ -49,14 +39,10 @@ def test_leaf_certificate_is_valid_for_souverix_and_openssl(
     assert chain.path == ("global", "region-a", "edge-zone-a1")
     assert openssl_verifies(tmp_path, certificate_tree, presented, "-purpose", "sslclient")
     serves = kind in (Kind.CONTROLLER, Kind.RELAY)
-    assert (
-        openssl_verifies(tmp_path, certificate_tree, presented, "-purpose", "sslserver") is serves
-    )
+    assert openssl_verifies(tmp_path, certificate_tree, presented, "-purpose", "sslserver") is serves
 
 
-def test_ca_without_delegation_cannot_have_subordinate_cas(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+def test_ca_without_delegation_cannot_have_subordinate_cas(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     at = certificate_tree.made_at
     key = new_tls_key()
     region = certificate_tree.authorities["region-a"]
@@ -73,18 +59,14 @@ def test_ca_without_delegation_cannot_have_subordinate_cas(
     assert not openssl_verifies(tmp_path, certificate_tree, presented)
 
 
-def test_only_the_public_key_is_taken_from_a_csr(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+def test_only_the_public_key_is_taken_from_a_csr(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     key = new_tls_key()
     request = new_csr(key)
     assert verify_csr(request) == key.public_key()
     path = tmp_path / "request"
     path.write_bytes(request)
     done = subprocess.run(
-        ["openssl", "req", "-inform", "DER", "-in", path, "-verify", "-noout"],
-        check=False,
-        capture_output=True,
+        ["openssl", "req", "-inform", "DER", "-in", path, "-verify", "-noout"], check=False, capture_output=True
     )
     assert done.returncode == 0
     leaf = certificate_tree.authorities["region-b"].issue(
@@ -96,9 +78,7 @@ def test_only_the_public_key_is_taken_from_a_csr(
 @pytest.mark.parametrize("options", [(), ("-text",), ("-text", "-newhdr")])
 def test_csr_created_by_openssl_is_accepted(tmp_path: Path, options: tuple[str, ...]) -> None:
     command = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=n1"
-    done = subprocess.run(
-        [*command.split(), *options, "-keyout", tmp_path / "key"], check=True, capture_output=True
-    )
+    done = subprocess.run([*command.split(), *options, "-keyout", tmp_path / "key"], check=True, capture_output=True)
     assert verify_csr(done.stdout)
 
 
@@ -109,7 +89,6 @@ def test_openssl_reads_an_encrypted_key(tmp_path: Path) -> None:
     path = tmp_path / "root.key"
     path.write_bytes(key_to_pem(new_tls_key(), PASSPHRASE))
     done = subprocess.run(
-        ["openssl", "pkey", "-in", path, "-passin", f"pass:{PASSPHRASE.decode()}", "-noout"],
-        check=False,
+        ["openssl", "pkey", "-in", path, "-passin", f"pass:{PASSPHRASE.decode()}", "-noout"], check=False
     )
     assert done.returncode == 0

@@ -22,9 +22,7 @@ from controller.features.supply.sboms.sbom import read_sbom
 from souverix.node.host.inventory import collect_inventory
 from souverix.node.host.linux_host import LinuxHost
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("rpmbuild") is None or os.geteuid() != 0, reason="needs rpmbuild and root"
-)
+pytestmark = pytest.mark.skipif(shutil.which("rpmbuild") is None or os.geteuid() != 0, reason="needs rpmbuild and root")
 
 DIRECTORY = "var/lib/rpm"
 SIGNING_KEY = Path("/etc/apt/trusted.gpg.d/debian-archive-bookworm-automatic.asc")

@@ -179,10 +179,7 @@ async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_pa
         unknown = action_pb2.ResolvedConfig()
         unknown.components["boiler"].target_version = "5"
         refused = await node.order("c1", unknown)
-        assert (refused.state, refused.error_message) == (
-            FAILED,
-            "this node has no updater for boiler",
-        )
+        assert (refused.state, refused.error_message) == (FAILED, "this node has no updater for boiler")
 
 
 async def test_a_command_fails_if_the_component_cannot_be_inspected(tmp_path: Path) -> None:
@@ -201,9 +198,7 @@ async def test_a_large_configuration_does_not_stop_the_reports(tmp_path: Path) -
         assert max(each.ByteSize() for each in node.controller.reports) <= MAX_REPORT_BYTES
 
 
-async def test_updater_service_stops_even_if_the_agent_process_keeps_running(
-    tmp_path: Path,
-) -> None:
+async def test_updater_service_stops_even_if_the_agent_process_keeps_running(tmp_path: Path) -> None:
     """As for a wipe: it would install again what is deleted."""
     settings, directory = tmp_path / "node.toml", tmp_path / "components"
     settings.write_text("[components.gateway]\nupdater = 'template'\n")

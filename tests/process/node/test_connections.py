@@ -10,9 +10,7 @@ import pytest
 from souverix.node.link.uplink import SegmentCounts, read_tcp_counters
 
 
-@pytest.mark.parametrize(
-    ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
-)
+@pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
 def test_only_controller_connections_are_found(family: socket.AddressFamily, host: str) -> None:
     with (
         socket.create_server((host, 0), family=family) as controller,
@@ -25,9 +23,7 @@ def test_only_controller_connections_are_found(family: socket.AddressFamily, hos
             link.sendall(b"heartbeat")
             accepted.recv(100)
         files = os.listdir("/proc/self/fd")
-        [(names, counted)] = read_tcp_counters(
-            [f"controller:{controller.getsockname()[1]}"]
-        ).items()
+        [(names, counted)] = read_tcp_counters([f"controller:{controller.getsockname()[1]}"]).items()
         assert os.listdir("/proc/self/fd") == files
         assert names == (link.getsockname(), link.getpeername())
         assert counted == SegmentCounts(5, 0)

@@ -36,9 +36,7 @@ async def test_export_is_reported_with_its_digest(tmp_path: Path) -> None:
     assert evidence["size_bytes"] == len("export-data")
 
 
-async def test_hook_is_retried_after_a_temporary_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hook_is_retried_after_a_temporary_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decommissioning, "TEMPFAIL_RETRY_S", 0.01)
     script = 'echo "$1" >>calls; [ "$(wc -l <calls)" -ge 3 ] || exit 75'
     await programs(tmp_path, script).complete(MOVED)

@@ -19,13 +19,7 @@ from souverix.node.work.payloads import DeltaFetcher
 from souverix.payloads import delta_codec
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import (
-    MIN_CHUNK_BYTES,
-    PayloadChunk,
-    PayloadChunks,
-    PayloadStore,
-    payload_file_name,
-)
+from souverix.payloads.files import MIN_CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, payload_file_name
 from souverix.payloads.rebuilder import find_delta_bases
 from souverix.trust.documents import sha256_digest
 from souverix.v1.payload_pb2 import Delta
@@ -49,9 +43,7 @@ class Level:
 
     def restart(self) -> None:
         above, store = self._above, PayloadStore(self._directory, 2**40)
-        self.payloads = (
-            DeltaPayloads(store, above.send, above.find) if above else DeltaPayloads(store, None)
-        )
+        self.payloads = DeltaPayloads(store, above.send, above.find) if above else DeltaPayloads(store, None)
 
     async def upload(self, content: bytes) -> str:
         async def source(digest: str, offset: int) -> PayloadChunks:
@@ -127,9 +119,7 @@ async def zone(tmp_path: Path, root: Level) -> AsyncIterator[Level]:
     await level.payloads.stop()
 
 
-async def test_delta_is_created_once_and_crosses_each_link_once(
-    root: Level, zone: Level, tmp_path: Path
-) -> None:
+async def test_delta_is_created_once_and_crosses_each_link_once(root: Level, zone: Level, tmp_path: Path) -> None:
     nodes = [Node(tmp_path / f"n{number}", zone, OLD) for number in range(3)]
     assert await asyncio.gather(*(node.fetch() for node in nodes[:2])) == [NEW, NEW]
     assert nodes[0].files() == {OLD_DIGEST, NEW_DIGEST}
@@ -174,9 +164,7 @@ async def test_delta_completes_a_partially_downloaded_payload(root: Level, tmp_p
     assert root.sent_bytes < MAX_DELTA_BYTES
 
 
-async def test_unavailable_delta_is_reported_as_a_missing_payload(
-    root: Level, zone: Level, tmp_path: Path
-) -> None:
+async def test_unavailable_delta_is_reported_as_a_missing_payload(root: Level, zone: Level, tmp_path: Path) -> None:
     root.max_bytes = 1
     with pytest.raises(PayloadUnavailable):
         await Node(tmp_path / "node", zone, OLD).fetch()
@@ -193,9 +181,7 @@ async def test_node_with_a_corrupt_base_downloads_the_full_payload(
     assert node.files() == {OLD_DIGEST, NEW_DIGEST}
 
 
-async def test_corrupt_controller_files_never_reach_a_node(
-    root: Level, zone: Level, tmp_path: Path
-) -> None:
+async def test_corrupt_controller_files_never_reach_a_node(root: Level, zone: Level, tmp_path: Path) -> None:
     await zone.upload(OLD)
     zone.damage(OLD_DIGEST)
     assert await Node(tmp_path / "without-base", zone).fetch() == NEW
@@ -237,9 +223,7 @@ async def test_invalid_delta_falls_back_to_the_full_payload(
         await node.fetch()
     liar.max_bytes = 2**40
     assert await node.fetch() == NEW
-    assert [record.message for record in caplog.records] == [
-        "failed to use delta; downloading the full payload"
-    ]
+    assert [record.message for record in caplog.records] == ["failed to use delta; downloading the full payload"]
 
 
 async def test_delta_that_saves_no_space_is_attempted_only_once(root: Level) -> None:

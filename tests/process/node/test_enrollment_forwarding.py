@@ -8,16 +8,12 @@ from contextlib import suppress
 import pytest
 
 from souverix.node.relay import enrollment
-from souverix.node.relay.enrollment import (
-    EnrollmentTunnel,
-)
+from souverix.node.relay.enrollment import EnrollmentTunnel
 from tests.processes import free_port
 from tools.lab.waiting import until
 
 
-async def test_waiting_client_cannot_send_more_than_a_tls_client_hello(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_waiting_client_cannot_send_more_than_a_tls_client_hello(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enrollment, "MAX_PROXIED", 0)
     port = free_port()
     tunnel = EnrollmentTunnel("relay-1", [], lambda: pytest.fail("nobody is carried"))

@@ -51,10 +51,7 @@ async def answers(socket: str, *lines: str | bytes) -> list[str]:
 async def test_event_reported_by_a_script_reaches_the_controller(tmp_path: Path) -> None:
     controller = ScriptedController()
     path = tmp_path / "events.sock"
-    async with (
-        serving(controller),
-        running_agent(tmp_path / "state", controller.address, event_socket=str(path)),
-    ):
+    async with serving(controller), running_agent(tmp_path / "state", controller.address, event_socket=str(path)):
         await until(path.exists)
         ran = await observe(
             str(path), "backup_failed", "no space left", "--program", "backup", "--severity", "error",

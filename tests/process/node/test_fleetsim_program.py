@@ -29,10 +29,7 @@ async def test_a_simulated_fleet_has_a_stream_for_each_node(tmp_path: Path) -> N
 
 def test_invalid_configuration_exits_with_a_reason_and_code_2() -> None:
     arguments = ["--nodes", "2", "--controller", "127.0.0.1:1"]
-    runs = {
-        "mutually exclusive": ["--relays", "1", "--streams"],
-        "must be used together": ["--tls", "x"],
-    }
+    runs = {"mutually exclusive": ["--relays", "1", "--streams"], "must be used together": ["--tls", "x"]}
     for cause, options in runs.items():
         result = CliRunner().invoke(main, [*arguments, *options])
         assert result.exit_code == 2

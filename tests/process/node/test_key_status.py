@@ -28,10 +28,7 @@ def test_file_key_and_pending_tpm_migration_are_reported(tmp_path: Path) -> None
 def test_every_tpm_error_has_a_suggested_fix(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> None:
     swtpm, file = new_tpm(), tmp_path / "identity.pem"
     file.write_bytes(NodeKeys.create(swtpm.tpm).to_pem())
-    assert (
-        diagnose_key(file).message
-        == f"stored in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
-    )
+    assert diagnose_key(file).message == f"stored in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
     for fault, fix in (
         (swtpm.clear, "re-enrolls automatically"),
         (swtpm.replace, "must approve"),

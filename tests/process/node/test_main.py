@@ -66,11 +66,7 @@ async def test_status_shows_the_state_of_a_running_agent(tmp_path: Path) -> None
             told = CliRunner().invoke(main, ["status", "--state-dir", str(tmp_path), "--json"])
             shown = CliRunner().invoke(main, ["status", "--state-dir", str(tmp_path)])
     (node,) = json.loads(told.stdout)
-    assert (node["node"], node["domain"], node["fence"]) == (
-        "edge-7",
-        "edge-zone-a1",
-        "1/zone-a1/1/1",
-    )
+    assert (node["node"], node["domain"], node["fence"]) == ("edge-7", "edge-zone-a1", "1/zone-a1/1/1")
     assert node["backlog"]["numbered"] == 2
     assert shown.exit_code == 0
     assert shown.stdout.startswith("edge-7\n")

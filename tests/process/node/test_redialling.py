@@ -26,8 +26,7 @@ Response = nodelink_pb2.ConnectResponse
 
 #: The timing of a large zone.
 WELCOME = Response(
-    fence={"controller": "zone"},
-    welcome={"silence_limit": duration(300), "return_spread": duration(60)},
+    fence={"controller": "zone"}, welcome={"silence_limit": duration(300), "return_spread": duration(60)}
 )
 
 
@@ -118,9 +117,7 @@ async def test_stream_cancelled_for_renewal_is_reopened_immediately(node: Node) 
     assert (closed, node.standby.hellos) == ([LinkTrigger.STREAM_ENDED], 0)
 
 
-async def test_signed_welcome_cancels_slower_connection_attempts(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_signed_welcome_cancels_slower_connection_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)
     challenge = Response(sealed={"certificates": [b"chain"]})
     welcome = Response(sealed={"frame": WELCOME.SerializeToString()})

@@ -40,14 +40,8 @@ def test_template_validation_needs_no_values() -> None:
 @pytest.mark.parametrize(
     ("source", "cause"),
     [
-        (
-            "{{ ('x' * values.port * 100000) | length }}",
-            "line 1: the template uses too much memory",
-        ),
-        (
-            "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
-            "CPU time limit",
-        ),
+        ("{{ ('x' * values.port * 100000) | length }}", "line 1: the template uses too much memory"),
+        ("{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}", "CPU time limit"),
     ],
 )
 def test_time_and_memory_are_limited(source: str, cause: str) -> None:

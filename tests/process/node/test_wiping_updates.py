@@ -20,9 +20,7 @@ from tests.federation_fixture import ROOT
 from tools.lab.waiting import until
 
 
-async def test_wipe_stops_updates_and_deletes_symlinked_keys(
-    tmp_path: Path, certificate_tree: CertificateTree
-) -> None:
+async def test_wipe_stops_updates_and_deletes_symlinked_keys(tmp_path: Path, certificate_tree: CertificateTree) -> None:
     held = certificate_tree.leaf(ROOT, Kind.NODE, "edge-7")
     leaf = held.read().leaf
     keys, state_dir = tmp_path / "keys", tmp_path / "state"
@@ -39,17 +37,13 @@ async def test_wipe_stops_updates_and_deletes_symlinked_keys(
         roots="",
         certificate=str(link),
         key=str(link),
-        confirmation=join_pb2.ConfirmWipeRequest(certificate=to_der(leaf))
-        .SerializeToString()
-        .hex(),
+        confirmation=join_pb2.ConfirmWipeRequest(certificate=to_der(leaf)).SerializeToString().hex(),
     )
     (state_dir / WIPE_FILE).write_text(json.dumps(asdict(order)))
     stop = asyncio.Event()
     allowed = ApplicationSettings(updaters=("files",), directory=str(tmp_path / "added"))
     Installation("web", UpdaterServiceSettings(applications=allowed)).write(ReleaseSetups())
-    wiping = asyncio.create_task(
-        wipe(Settings(state_dir=str(state_dir), applications=allowed), stop)
-    )
+    wiping = asyncio.create_task(wipe(Settings(state_dir=str(state_dir), applications=allowed), stop))
     try:
         await until(lambda: [each.name for each in state_dir.iterdir()] == [WIPE_FILE])
         assert not keys.exists()

@@ -70,9 +70,7 @@ def test_rejected_or_corrupt_request_does_not_block_others(tmp_path: Path) -> No
     assert receiver.drain(waiting) == [b"good"]
 
 
-def test_corrupt_file_does_not_clear_the_outage_state(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_corrupt_file_does_not_clear_the_outage_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", buffer.__name__)
     waiting = Buffer("spans", Receiver().send, tmp_path, 10 * BLOCK_BYTES)
     waiting.put(b"first")

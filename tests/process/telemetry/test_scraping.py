@@ -30,9 +30,7 @@ def server() -> Iterator[ScrapeServer]:
         ("fe80::1%eth0", False),
     ],
 )
-def test_only_localhost_and_allowed_networks_can_scrape(
-    server: ScrapeServer, caller: str, is_allowed: bool
-) -> None:
+def test_only_localhost_and_allowed_networks_can_scrape(server: ScrapeServer, caller: str, is_allowed: bool) -> None:
     assert server.verify_request(None, (caller, 40000)) == is_allowed
 
 

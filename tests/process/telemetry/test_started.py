@@ -108,9 +108,7 @@ except TelemetryUnavailable as error:
 
 
 def test_opentelemetry_is_required_only_when_telemetry_is_enabled() -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=60, check=False
-    )
+    done = subprocess.run([sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
     assert ".[otlp]" in done.stdout
 

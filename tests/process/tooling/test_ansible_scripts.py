@@ -36,9 +36,7 @@ def files_in(directory: Path) -> dict[Path, bytes]:
 def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
     assert create_keys(tmp_path, "global") == 0
     files = files_in(tmp_path)
-    private = [
-        path for path, data in files.items() if b"PRIVATE KEY" in data or b"SECRET-KEY" in data
-    ]
+    private = [path for path, data in files.items() if b"PRIVATE KEY" in data or b"SECRET-KEY" in data]
     assert [stat.S_IMODE(path.stat().st_mode) for path in private] == [0o600] * 5
     for name, read in (("ca-key.pem", read_tls_key), ("root-key.pem", read_signing_key)):
         pem = files[tmp_path / "global/offline" / name]
@@ -55,9 +53,7 @@ def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("entry", "says"), [(CA_ENTRY, "rotated\n"), (f"{SPARE_KEY_PREFIX}1", "")])
-def test_ansible_role_detects_the_ca_in_the_key_store(
-    tmp_path: Path, entry: str, says: str
-) -> None:
+def test_ansible_role_detects_the_ca_in_the_key_store(tmp_path: Path, entry: str, says: str) -> None:
     tasks = ROLE / "tasks/log_kind.yml"
     script = yaml.safe_load(tasks.read_text())[0]["ansible.builtin.shell"]["cmd"]
     script = script.replace("{{ souverix_data_dir }}", str(tmp_path))

@@ -33,9 +33,7 @@ def test_files_are_unpacked_without_extraction_filters(
 
 
 @pytest.mark.parametrize("script", ["exit 1", "echo truncated > library.tgz"])
-def test_a_failed_download_is_a_warning(
-    npm: Path, script: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_failed_download_is_a_warning(npm: Path, script: str, capsys: pytest.CaptureFixture[str]) -> None:
     npm.write_text(f"#!/bin/sh\n{script}")
     browser_files.main()
     assert "the download failed" in capsys.readouterr().err

@@ -35,6 +35,4 @@ def test_updaters_are_shipped_as_executables(tmp_path: Path) -> None:
         if file.filename.startswith("souverix/node/updaters/")
     }
     assert shipped["files"] == 0o111
-    assert shipped == {
-        path.name: path.stat().st_mode & 0o111 for path in ROOT.glob("souverix/node/updaters/*")
-    }
+    assert shipped == {path.name: path.stat().st_mode & 0o111 for path in ROOT.glob("souverix/node/updaters/*")}

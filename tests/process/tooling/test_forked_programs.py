@@ -39,9 +39,7 @@ def test_forked_process_handles_signals_and_writes_its_log(tmp_path: Path) -> No
 
 
 def test_signaling_an_exited_process_has_no_effect(tmp_path: Path) -> None:
-    version = start_process(
-        tmp_path, "version", [sys.executable, "-m", "souverix.cli.main", "--version"]
-    )
+    version = start_process(tmp_path, "version", [sys.executable, "-m", "souverix.cli.main", "--version"])
     while version.process.poll() is None:
         version.process.send_signal(signal.SIGCONT)
     assert version.process.returncode == 0

@@ -27,9 +27,7 @@ def test_consecutive_allocations_return_distinct_ports() -> None:
 
 def test_concurrent_processes_use_separate_port_ranges(tmp_path: Path) -> None:
     own = {free_port(()) for _ in range(50)}
-    program = (
-        "from tools.lab.processes import free_port; print(*(free_port(()) for _ in range(50)))"
-    )
+    program = "from tools.lab.processes import free_port; print(*(free_port(()) for _ in range(50)))"
     told = subprocess.run(
         [sys.executable, "-c", program],
         cwd=ROOT,

@@ -13,14 +13,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.mark.parametrize("target", ["demo", "setup"])
 def test_a_half_created_environment_is_completed(target: str, tmp_path: Path) -> None:
-    for name in [
-        "Makefile",
-        "pyproject.toml",
-        "requirements.lock",
-        "hatch_build.py",
-        "proto",
-        "tools",
-    ]:
+    for name in ["Makefile", "pyproject.toml", "requirements.lock", "hatch_build.py", "proto", "tools"]:
         (tmp_path / name).symlink_to(ROOT / name)
     programs = tmp_path / ".venv" / "bin"
     programs.mkdir(parents=True)

@@ -89,8 +89,7 @@ async def test_rejection_includes_its_status(channel: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "code"),
-    [("Fail", grpc.StatusCode.UNKNOWN), ("Unheard", grpc.StatusCode.UNIMPLEMENTED)],
+    ("method", "code"), [("Fail", grpc.StatusCode.UNKNOWN), ("Unheard", grpc.StatusCode.UNIMPLEMENTED)]
 )
 async def test_errors_map_to_a_status(channel: Any, method: str, code: grpc.StatusCode) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:

@@ -23,9 +23,7 @@ Call = Callable[[ClientTls | None], Awaitable[bytes]]
 
 @pytest.fixture(params=["memory", "sockets"])
 async def presented_chain(
-    request: pytest.FixtureRequest,
-    monkeypatch: pytest.MonkeyPatch,
-    certificate_tree: CertificateTree,
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, certificate_tree: CertificateTree
 ) -> AsyncIterator[Call]:
     """Calls a server that requires a client certificate, and returns the certificates that the server saw."""
 
@@ -55,9 +53,7 @@ def client_of(tree: CertificateTree, **options: Any) -> ClientTls:
     return ClientTls.from_credentials(credentials, credentials.controller_name())
 
 
-async def test_the_server_sees_the_client_chain(
-    presented_chain: Call, certificate_tree: CertificateTree
-) -> None:
+async def test_the_server_sees_the_client_chain(presented_chain: Call, certificate_tree: CertificateTree) -> None:
     tls = client_of(certificate_tree)
     assert await presented_chain(tls) == tls.chain_pem
 
@@ -73,9 +69,7 @@ async def test_handshake_fails_with_invalid_credentials(
         "plaintext": None,
         "anonymous": replace(valid, key_pem=None, chain_pem=None),
         "expired": client_of(
-            certificate_tree,
-            at=certificate_tree.made_at - timedelta(minutes=2),
-            lifetime=timedelta(minutes=1),
+            certificate_tree, at=certificate_tree.made_at - timedelta(minutes=2), lifetime=timedelta(minutes=1)
         ),
         "foreign client": replace(foreign, roots_pem=valid.roots_pem),
         "foreign server": replace(valid, roots_pem=foreign.roots_pem),

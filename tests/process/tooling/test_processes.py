@@ -12,8 +12,7 @@ from tests.processes import ProcessStarter, accepts_connections, free_port
 
 LISTEN = "import http.server, sys; http.server.test(port=int(sys.argv[1]), bind='127.0.0.1')"
 STUBBORN = (
-    "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
-    "print('deaf', flush=True); time.sleep(600)"
+    "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(600)"
 )
 SLEEP = "import time; print('up', flush=True); time.sleep(600)"
 
@@ -36,9 +35,7 @@ def test_waits_for_a_port_and_stops_what_it_started(start_process: ProcessStarte
     assert not accepts_connections(port)
 
 
-def test_a_process_that_ends_early_fails_the_wait_with_its_log(
-    start_process: ProcessStarter,
-) -> None:
+def test_a_process_that_ends_early_fails_the_wait_with_its_log(start_process: ProcessStarter) -> None:
     process = start_process("short", [sys.executable, "-c", "raise SystemExit('no such disk')"])
     with pytest.raises(AssertionError, match=r"(?s)ended with 1.*no such disk"):
         process.wait_for_log("ready")
@@ -53,9 +50,7 @@ def test_restarted_process_has_a_separate_log(start_process: ProcessStarter) -> 
     assert first.log_path != second.log_path
 
 
-def test_paused_and_unresponsive_processes_are_cleaned_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_paused_and_unresponsive_processes_are_cleaned_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.processes.STOP_WITHIN_S", 0.2)
     starter = ProcessStarter(tmp_path)
     paused = starter("paused", [sys.executable, "-c", SLEEP])

@@ -17,6 +17,4 @@ def test_each_query_is_timed(tmp_path: Path) -> None:
         federation.start_all()
         address, pages = federation.address(ROOT), len(queries.FILTERS)
         assert len(queries.overview_latencies(address, 3)) == 3
-        assert [latency_s > 0 for latency_s in queries.filtered_page_latencies(address, pages)] == [
-            True
-        ] * pages
+        assert [latency_s > 0 for latency_s in queries.filtered_page_latencies(address, pages)] == [True] * pages

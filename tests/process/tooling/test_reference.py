@@ -29,9 +29,7 @@ def reference() -> dict[Path, str]:
     return generated()
 
 
-def test_reference_matches_the_code_and_is_not_committed(
-    reference: dict[Path, str],
-) -> None:
+def test_reference_matches_the_code_and_is_not_committed(reference: dict[Path, str]) -> None:
     text = "\n".join(reference.values())
     for file in api.compile_contract().files:
         for message in file.message_type:

@@ -25,27 +25,16 @@ def index_with(version: str, directory: Path) -> str:
 
 @pytest.mark.parametrize(
     ("variable", "expected"),
-    [
-        ("UNRELATED", "1.0"),
-        ("PIP_INDEX_URL", "2.0"),
-        ("UV_INDEX_URL", "2.0"),
-        ("UV_DEFAULT_INDEX", "2.0"),
-    ],
+    [("UNRELATED", "1.0"), ("PIP_INDEX_URL", "2.0"), ("UV_INDEX_URL", "2.0"), ("UV_DEFAULT_INDEX", "2.0")],
 )
-def test_pip_conf_applies_unless_a_variable_overrides_it(
-    variable: str, expected: str, tmp_path: Path
-) -> None:
+def test_pip_conf_applies_unless_a_variable_overrides_it(variable: str, expected: str, tmp_path: Path) -> None:
     pip_conf = tmp_path / "pip.conf"
     pip_conf.write_text(f"[global]\nindex-url = {index_with('1.0', tmp_path)}\n")
     resolved = subprocess.check_output(
         [sys.executable, run_uv.__file__, "pip", "compile", "--offline", "-"],
         input="sample",
         cwd=tmp_path,
-        env={
-            "HOME": str(tmp_path),
-            "PIP_CONFIG_FILE": str(pip_conf),
-            variable: index_with("2.0", tmp_path),
-        },
+        env={"HOME": str(tmp_path), "PIP_CONFIG_FILE": str(pip_conf), variable: index_with("2.0", tmp_path)},
         text=True,
     )
     assert f"sample=={expected}" in resolved

@@ -52,9 +52,7 @@ def test_the_files_of_a_failed_tour_are_kept(
 
 
 @pytest.mark.usefixtures("etcd_binary")
-def test_a_tour_leaves_no_files_and_needs_no_grpcurl(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_tour_leaves_no_files_and_needs_no_grpcurl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def succeed(_: Stage) -> str:
         monkeypatch.setattr(local_processes, "TOOLS", tmp_path)
         monkeypatch.setenv("PATH", str(tmp_path))

@@ -30,9 +30,7 @@ async def _who(_: bytes, context: Any) -> bytes:
 
 
 @asynccontextmanager
-async def listening(
-    files: TrustFiles, *, demand: bool = True
-) -> AsyncIterator[tuple[str, ReloadedCredentials]]:
+async def listening(files: TrustFiles, *, demand: bool = True) -> AsyncIterator[tuple[str, ReloadedCredentials]]:
     held = ReloadedCredentials(files)
     server = grpc.aio.server()
     handlers: dict[str, Any] = {"Who": grpc.unary_unary_rpc_method_handler(_who)}
@@ -66,9 +64,7 @@ def node(certificate_tree: CertificateTree) -> Credentials:
     return certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1").read()
 
 
-async def test_peers_authenticate_each_other(
-    certificate_tree: CertificateTree, node: Credentials
-) -> None:
+async def test_peers_authenticate_each_other(certificate_tree: CertificateTree, node: Credentials) -> None:
     async with listening(certificate_tree.controller("edge-zone-a1")) as (address, _):
         for name in (node.controller_name(), None):
             assert await ask(address, ClientTls.from_credentials(node, name)) == (
@@ -81,9 +77,7 @@ async def test_controller_from_the_wrong_domain_is_rejected(
 ) -> None:
     for domain in ("edge-zone-a2", "region-a"):
         async with listening(certificate_tree.controller(domain)) as (address, _):
-            said = await refusal_of(
-                address, ClientTls.from_credentials(node, node.controller_name())
-            )
+            said = await refusal_of(address, ClientTls.from_credentials(node, node.controller_name()))
             assert "Hostname Verification" in said
 
 
@@ -114,16 +108,10 @@ async def test_missing_or_untrusted_client_certificate_is_rejected(
         assert await ask(address, ClientTls.from_credentials(known, name))
 
 
-async def test_expired_certificate_is_rejected(
-    certificate_tree: CertificateTree, node: Credentials
-) -> None:
-    brief = certificate_tree.leaf(
-        "region-a", Kind.USER, "alice", lifetime=timedelta(microseconds=1)
-    ).read()
+async def test_expired_certificate_is_rejected(certificate_tree: CertificateTree, node: Credentials) -> None:
+    brief = certificate_tree.leaf("region-a", Kind.USER, "alice", lifetime=timedelta(microseconds=1)).read()
     async with listening(certificate_tree.controller("region-a")) as (address, _):
-        await refusal_of(
-            address, ClientTls.from_credentials(brief, node.controller_name(levels_up=1))
-        )
+        await refusal_of(address, ClientTls.from_credentials(brief, node.controller_name(levels_up=1)))
 
 
 async def test_listener_without_client_auth_accepts_anonymous_clients(
@@ -149,9 +137,7 @@ async def test_renewed_certificate_is_served_immediately_and_an_invalid_file_is_
             assert await who(b"", timeout=PATIENCE_S)
             first = held.current.leaf
             assert await asyncio.to_thread(served_certificate, address) == first
-            certificate_tree.leaf(
-                "edge-zone-a1", Kind.CONTROLLER, "a1", into=files.certificate.parent
-            )
+            certificate_tree.leaf("edge-zone-a1", Kind.CONTROLLER, "a1", into=files.certificate.parent)
             assert held.reload()
             renewed = await asyncio.to_thread(served_certificate, address)
             assert renewed == held.current.leaf != first
@@ -159,9 +145,7 @@ async def test_renewed_certificate_is_served_immediately_and_an_invalid_file_is_
             assert await ask(address, tls)
 
 
-def test_grpc_is_reconfigured_only_when_the_certificate_changes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_grpc_is_reconfigured_only_when_the_certificate_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is given replaces what handshakes under way are using."""
 
     def credentials(chain: bytes) -> Any:
@@ -169,15 +153,9 @@ def test_grpc_is_reconfigured_only_when_the_certificate_changes(
 
     asked: list[Any] = []
     monkeypatch.setattr(
-        grpc,
-        "ssl_server_certificate_configuration",
-        lambda pairs, root_certificates: (*pairs, root_certificates),
+        grpc, "ssl_server_certificate_configuration", lambda pairs, root_certificates: (*pairs, root_certificates)
     )
-    monkeypatch.setattr(
-        grpc,
-        "dynamic_ssl_server_credentials",
-        lambda first, fetch, **_: asked.extend((first, fetch)),
-    )
+    monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda first, fetch, **_: asked.extend((first, fetch)))
     held: Any = SimpleNamespace(current=credentials(b"first"))
     ListenerTls(held).credentials()
     first, fetch = asked

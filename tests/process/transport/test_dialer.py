@@ -44,21 +44,14 @@ class Hub:
 
 
 @pytest.fixture
-async def hub(
-    certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Hub]:
+async def hub(certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hub]:
     held = ReloadedCredentials(certificate_tree.controller(ZONE))
     server = grpc.aio.server()
     port = server.add_secure_port("127.0.0.2:0", ListenerTls(held).credentials())
     server.add_secure_port(f"127.0.0.3:{port}", ListenerTls(held).credentials())
     await server.start()
     node = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
-    made = Hub(
-        port,
-        ClientTls.from_credentials(node, node.controller_name()),
-        to_der(held.current.leaf),
-        {},
-    )
+    made = Hub(port, ClientTls.from_credentials(node, node.controller_name()), to_der(held.current.leaf), {})
     real, over = socket.getaddrinfo, threading.Event()
 
     def resolve(host: str | bytes, *arguments: Any, **options: Any) -> list[Any]:
@@ -68,9 +61,7 @@ async def hub(
             over.wait()
         if host.decode() not in made.names:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [
-            each for ip in made.names[host.decode()] for each in real(ip, *arguments, **options)
-        ]
+        return [each for ip in made.names[host.decode()] for each in real(ip, *arguments, **options)]
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)
@@ -110,9 +101,7 @@ async def test_leader_hint_is_followed_with_server_name_verification(
         assert dialer.record_rejection(standby, f"127.0.0.1:{port}")
         with pytest.raises(Unreachable, match=f"127.0.0.1:{port}"):
             await dialer.open([standby.address], hub.tls)
-        assert dialer.record_rejection(
-            await target_of(dialer, hub, standby.address), hub.at("127.0.0.3")
-        )
+        assert dialer.record_rejection(await target_of(dialer, hub, standby.address), hub.at("127.0.0.3"))
         assert (await target_of(dialer, hub, standby.address)).target == hub.at("127.0.0.3")
     await stranger.stop(0)
 
@@ -127,9 +116,7 @@ async def test_hint_cannot_add_an_address_when_several_are_configured(hub: Hub) 
             dialer.record_rejection(standby, hub.at("127.0.0.3"))
 
 
-async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first(
-    hub: Hub,
-) -> None:
+async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first(hub: Hub) -> None:
     async with TcpProxy("127.0.0.3", hub.port) as leader, Dialer(environment={}) as dialer:
         leader.stall()
         addresses = (leader.endpoint, hub.at("127.0.0.2"))
@@ -147,14 +134,10 @@ async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first
             assert [each.fileno() for each in leader.clients] == [first.fileno()]
 
 
-async def test_hung_dns_lookup_does_not_delay_other_addresses_even_in_blocking_mode(
-    hub: Hub,
-) -> None:
+async def test_hung_dns_lookup_does_not_delay_other_addresses_even_in_blocking_mode(hub: Hub) -> None:
     def dial() -> str:
         dialer = Dialer(is_blocking=True, environment={})
-        connection = run_blocking(
-            dialer.open([hub.at("hangs.example"), hub.at("127.0.0.2")], hub.tls)
-        )
+        connection = run_blocking(dialer.open([hub.at("hangs.example"), hub.at("127.0.0.2")], hub.tls))
         run_blocking(connection.close())
         return connection.route.target
 
@@ -178,9 +161,7 @@ async def test_hostname_resolvable_only_by_the_proxy_is_reachable(hub: Hub) -> N
         assert proxy.asked == [route.address] * 2
 
 
-async def test_working_direct_route_is_retained_and_plaintext_is_never_proxied(
-    hub: Hub,
-) -> None:
+async def test_working_direct_route_is_retained_and_plaintext_is_never_proxied(hub: Hub) -> None:
     with HttpProxy({}) as proxy:
         dialer = Dialer(environment={"https_proxy": proxy.endpoint})
         assert (await target_of(dialer, hub, hub.at("127.0.0.2"))).proxy is None
@@ -197,28 +178,18 @@ async def test_connection_refused_error_is_concise(hub: Hub) -> None:
 
 @pytest.mark.parametrize(
     ("password", "advice"),
-    [
-        ("secret-2", "407; set valid credentials"),
-        ("secret-1", "403; configure the proxy to allow CONNECT"),
-    ],
+    [("secret-2", "407; set valid credentials"), ("secret-1", "403; configure the proxy to allow CONNECT")],
 )
-async def test_proxy_rejection_is_reported_without_the_password(
-    hub: Hub, password: str, advice: str
-) -> None:
+async def test_proxy_rejection_is_reported_without_the_password(hub: Hub, password: str, advice: str) -> None:
     with HttpProxy({}, "site:secret-1") as proxy:
         dialer = Dialer(environment={"https_proxy": f"http://site:{password}@{proxy.endpoint}"})
-        for dial in (
-            dialer.open([hub.at("hub.example")], hub.tls),
-            dialer.fetch_certificate([hub.at("hub.example")]),
-        ):
+        for dial in (dialer.open([hub.at("hub.example")], hub.tls), dialer.fetch_certificate([hub.at("hub.example")])):
             with pytest.raises(Unreachable, match=f"via proxy {proxy.endpoint}.*{advice}") as error:
                 await dial
             assert "secret" not in str(error.value)
 
 
-def test_a_rejected_proxy_connection_is_closed_while_its_error_is_kept(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_rejected_proxy_connection_is_closed_while_its_error_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, proxy = socket.socketpair()
     with ours, proxy:
         monkeypatch.setattr(socket, "create_connection", lambda *_: ours)
@@ -230,9 +201,7 @@ def test_a_rejected_proxy_connection_is_closed_while_its_error_is_kept(
         assert ours.fileno() == -1
 
 
-async def test_abandoned_socket_is_closed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_abandoned_socket_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     late, connecting, connected = socket.socket(), threading.Event(), threading.Event()
 
     def connect(*_: Any) -> socket.socket:
@@ -249,23 +218,15 @@ async def test_abandoned_socket_is_closed(
     await until(lambda: late.fileno() == -1, "the socket to be closed")
 
 
-async def test_expired_client_or_server_certificate_is_reported(
-    hub: Hub, certificate_tree: CertificateTree
-) -> None:
+async def test_expired_client_or_server_certificate_is_reported(hub: Hub, certificate_tree: CertificateTree) -> None:
     then = certificate_tree.made_at - timedelta(minutes=4)
-    expired = certificate_tree.leaf(
-        ZONE, Kind.CONTROLLER, "c", at=then, lifetime=timedelta(minutes=1)
-    )
+    expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, lifetime=timedelta(minutes=1))
     with pytest.raises(Unreachable, match="the client certificate expired at"):
-        await Dialer().open(
-            [hub.at("127.0.0.2")], ClientTls.from_credentials(expired.read(), hub.tls.server_name)
-        )
+        await Dialer().open([hub.at("127.0.0.2")], ClientTls.from_credentials(expired.read(), hub.tls.server_name))
     server = grpc.aio.server()
     credentials = ListenerTls(ReloadedCredentials(expired)).credentials()
     port = server.add_secure_port("127.0.0.1:0", credentials)
     await server.start()
-    with pytest.raises(
-        Unreachable, match="the server certificate has expired according to the local clock"
-    ):
+    with pytest.raises(Unreachable, match="the server certificate has expired according to the local clock"):
         await Dialer().open([f"127.0.0.1:{port}"], hub.tls)
     await server.stop(0)

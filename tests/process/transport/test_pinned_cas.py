@@ -71,9 +71,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     await site.server.stop(0)
 
 
-async def test_a_user_follows_rotations_and_rollbacks_but_never_returns_to_a_replaced_ca(
-    site: Site,
-) -> None:
+async def test_a_user_follows_rotations_and_rollbacks_but_never_returns_to_a_replaced_ca(site: Site) -> None:
     rotated = authority_below(site.parent, "region", site.now, 2)
     for ca in (site.stolen, site.rebuilt, rotated, site.rebuilt):
         await site.connect(ca)
@@ -93,9 +91,7 @@ async def test_an_open_connection_is_not_reused_once_its_ca_is_replaced(site: Si
 
 
 async def test_pins_last_for_the_process_if_the_directory_is_read_only(site: Site) -> None:
-    with mock.patch(
-        "souverix.client.pin_files.write_durably", side_effect=OSError(errno.EROFS, "read-only")
-    ):
+    with mock.patch("souverix.client.pin_files.write_durably", side_effect=OSError(errno.EROFS, "read-only")):
         await site.connect(site.rebuilt)
         with pytest.raises(Unreachable, match=REPLACED):
             await site.connect(site.stolen)
@@ -111,9 +107,7 @@ async def test_name_constraints_apply_below_a_pinned_ca(site: Site) -> None:
     await site.connect(site.rebuilt)
     zone = authority_below(site.rebuilt, "zone", site.now)
     with (
-        mock.patch(
-            "souverix.trust.ca.get_domain_dns_name", return_value="region.global.fleet.example"
-        ),
+        mock.patch("souverix.trust.ca.get_domain_dns_name", return_value="region.global.fleet.example"),
         mock.patch.object(IssuingCa, "_check_permitted"),
         pytest.raises(Unreachable, match="not trusted"),
     ):

@@ -52,9 +52,7 @@ def answer(channel: Any) -> str:
 
 
 @pytest.fixture
-def site(
-    new_tpm: Callable[[], Swtpm], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Site]:
+def site(new_tpm: Callable[[], Swtpm], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setattr(channels, "_signing_channels", 0)
     certificates, tpm = LocalCertificates(tmp_path, [("global", "")]), new_tpm()
     keys, issuer = NodeKeys.create(tpm.tpm), certificates.issuer("global")
@@ -63,16 +61,9 @@ def site(
     write_identity(directory, keys.to_pem(), (leaf, *issuer.intermediates))
     served = TrustFiles.in_directory(certificates.leaf("global", Kind.CONTROLLER, "control"))
     server = grpc.server(ThreadPoolExecutor(1))
-    port = server.add_secure_port(
-        "127.0.0.1:0", ListenerTls(ReloadedCredentials(served)).credentials()
-    )
+    port = server.add_secure_port("127.0.0.1:0", ListenerTls(ReloadedCredentials(served)).credentials())
     server.start()
-    yield Site(
-        tpm,
-        TrustFiles.in_directory(directory),
-        f"127.0.0.1:{port}",
-        certificates.client_tls("global"),
-    )
+    yield Site(tpm, TrustFiles.in_directory(directory), f"127.0.0.1:{port}", certificates.client_tls("global"))
     server.stop(0).wait()
 
 

@@ -32,14 +32,7 @@ _ASKED = (
 )
 
 #: Forms with previews of different kinds.
-_FORMS = (
-    "create-policy",
-    "undo-rollout",
-    "keep-value",
-    "approve-enrollment",
-    "transfer-authority",
-    "ping",
-)
+_FORMS = ("create-policy", "undo-rollout", "keep-value", "approve-enrollment", "transfer-authority", "ping")
 
 
 class Document(HTMLParser):
@@ -110,9 +103,7 @@ def crawl(http: httpx.Client) -> Iterator[Document]:
 
 def _traits(url: httpx.URL) -> set[tuple[str, str]]:
     path = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "0", url.path)
-    names = (
-        name + re.sub(r"\d+", "0", value) * (name in _VIEWS) for name, value in url.params.items()
-    )
+    names = (name + re.sub(r"\d+", "0", value) * (name in _VIEWS) for name, value in url.params.items())
     return {(path, name) for name in ("", *names)}
 
 

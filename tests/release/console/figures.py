@@ -103,9 +103,7 @@ class Figures:
         if not field:
             return progress.domain_count
         counts = progress.waves[int(wave)].ListFields()
-        return sum(
-            count for state, count in counts if field == "all" or state.name in field.split("+")
-        )
+        return sum(count for state, count in counts if field == "all" or state.name in field.split("+"))
 
     def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
         fields = {"purl": purl, "version_range": version, "include_unknown": True}
@@ -186,15 +184,7 @@ class Figures:
             match_filter=policy and f'policy_names:"{policy}"',
         )
 
-    def graph(
-        self,
-        domain: str,
-        view: str,
-        vertex: str,
-        field: str = "",
-        shade: str = "",
-        colour: str = "",
-    ) -> Any:
+    def graph(self, domain: str, view: str, vertex: str, field: str = "", shade: str = "", colour: str = "") -> Any:
         reply = self._graph(domain, view)
         found = next(each for each in reply.vertices if each.name == vertex)
         if field == "matching_node_count":
@@ -241,15 +231,11 @@ class Figures:
         name = parameters.pop("list")
         if special := getattr(self, name.replace(" ", "_"), None):
             return special(**parameters)
-        return len(
-            self._rows(_LISTS.get(name, "List" + name.title().replace("-", "")), **parameters)
-        )
+        return len(self._rows(_LISTS.get(name, "List" + name.title().replace("-", "")), **parameters))
 
     def attention(self, domain: str, state: str = "", kind: str = "") -> int:
         states = ("ATTENTION_STATE_ACKNOWLEDGED", "ATTENTION_STATE_SNOOZED") if state else ()
-        kinds = (
-            [f"ATTENTION_KIND_{kind.upper().replace('-', '_').replace(' ', '_')}"] if kind else []
-        )
+        kinds = [f"ATTENTION_KIND_{kind.upper().replace('-', '_').replace(' ', '_')}"] if kind else []
         return len(self._rows("ListAttentionItems", domain, states=states, kinds=kinds))
 
     def conflicts(self, domain: str, state: str = "") -> int:
@@ -288,9 +274,7 @@ class Figures:
         return len(self._ask("ExplainOutage", name=f"domains/{domain}", time=time).decisions)
 
     def events(self, node: str) -> int:
-        return len(
-            self._ask("ListEvents", node=node, kinds=HISTORY_KINDS, aspects=DECLARED_ASPECTS).events
-        )
+        return len(self._ask("ListEvents", node=node, kinds=HISTORY_KINDS, aspects=DECLARED_ASPECTS).events)
 
     def deliveries(self, name: str, state: str = "") -> int:
         states = [f"DELIVERY_STATE_{state.upper()}"] if state else []
@@ -326,10 +310,7 @@ def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
             "updated": rollout.succeeded + rollout.unchanged,
             "in progress": rollout.draining + rollout.updating + rollout.soaking,
             "waiting": rollout.ready,
-            "held back": rollout.deferred
-            + rollout.blocked
-            + rollout.unapplied
-            + rollout.overridden,
+            "held back": rollout.deferred + rollout.blocked + rollout.unapplied + rollout.overridden,
             "failed": rollout.failed + rollout.stuck + rollout.silent,
         }
     entries, field = {

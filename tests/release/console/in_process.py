@@ -66,14 +66,10 @@ def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN) -> Iterator[
             return
         # The client keeps the cookies, including the access key.
         headers = {name: value for name, value in request.headers.items() if name != "cookie"}
-        forwarded = client.build_request(
-            request.method, request.url, headers=headers, content=request.post_data_buffer
-        )
+        forwarded = client.build_request(request.method, request.url, headers=headers, content=request.post_data_buffer)
         # Playwright does not intercept the request that follows a redirect.
         response = fleet.clock.run(client.send(forwarded, follow_redirects=True))
-        route.fulfill(
-            status=response.status_code, headers=dict(response.headers), body=response.content
-        )
+        route.fulfill(status=response.status_code, headers=dict(response.headers), body=response.content)
 
     try:
         with opened(browser, str(client.base_url), serve=serve) as page:

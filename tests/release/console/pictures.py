@@ -14,15 +14,7 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, expect
 
-from tests.process.console.stage import (
-    ADMIN,
-    HARBOUR,
-    HARBOUR_ADMIN,
-    MINE_ADMIN,
-    RELAY,
-    Stage,
-    staged,
-)
+from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, RELAY, Stage, staged
 from tests.process.console.windows import opened
 from tests.release.console.crawl import crawl, samples
 from tools.demo.federation import ZONE, running_demo
@@ -41,10 +33,7 @@ PICTURES = {
         f"/?colour=drift&outline=policy&boundary=domains/{HARBOUR}/policies/outdoor&selected=nodes/{RELAY}",
     ),
     "site": (MINE_ADMIN, "/"),
-    "form": (
-        HARBOUR_ADMIN,
-        f"/do/create-policy?domain={HARBOUR}&id=winter&node-tag=outdoor&version=app=1.5.0",
-    ),
+    "form": (HARBOUR_ADMIN, f"/do/create-policy?domain={HARBOUR}&id=winter&node-tag=outdoor&version=app=1.5.0"),
 }
 
 
@@ -64,10 +53,7 @@ def illustrate_demo(browser: Browser, directory: Path) -> None:
         wait_until(lambda: "PAUSED" in ctl(f"get rollout {FAILED_ROLLOUT}"), "the rollback")
         with opened(browser, demo.console_url()) as page:
             page.set_viewport_size(WIDE)
-            for name, address in (
-                ("node", f"/nodes/{STANDBY}"),
-                ("rollout", f"/domains/{ZONE}/rollouts/{COMPONENT}"),
-            ):
+            for name, address in (("node", f"/nodes/{STANDBY}"), ("rollout", f"/domains/{ZONE}/rollouts/{COMPONENT}")):
                 page.goto(address)
                 page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
             demo.uplink.cut()
@@ -92,9 +78,6 @@ if __name__ == "__main__":
     with chromium() as window:
         with tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch:
             illustrate_demo(window, Path(scratch))
-        with (
-            tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch,
-            staged(Path(scratch)) as running,
-        ):
+        with tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch, staged(Path(scratch)) as running:
             illustrate_docs(window, running)
             picture_pages(window, running, Path(sys.argv[1]))

@@ -11,9 +11,7 @@ from tests.process.console.windows import opened
 pytestmark = pytest.mark.timeout(300)
 
 
-def test_the_overview_groups_drift_and_links_to_the_conflicts(
-    browser: Browser, stage: Stage
-) -> None:
+def test_the_overview_groups_drift_and_links_to_the_conflicts(browser: Browser, stage: Stage) -> None:
     with opened(browser, stage.console(), scripts=False) as page:
         for kind in ("node-drift", "conflict-open"):
             expect(page.locator(f'a[href$="attention?kind={kind}"]')).to_have_count(1)

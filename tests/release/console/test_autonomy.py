@@ -15,9 +15,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.mark.parametrize(("user", "peer"), [(ADMIN, MINE), (MINE_ADMIN, REGION)])
-def test_disconnected_zone_is_autonomous_on_both_sides(
-    browser: Browser, stage: Stage, user: str, peer: str
-) -> None:
+def test_disconnected_zone_is_autonomous_on_both_sides(browser: Browser, stage: Stage, user: str, peer: str) -> None:
     with opened(browser, stage.console(user)) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/domains/{MINE}")
@@ -31,9 +29,7 @@ def test_disconnected_zone_is_autonomous_on_both_sides(
         assert not page.evaluate(BARRIERS)
 
 
-def test_nodes_behind_a_partition_show_their_last_known_state(
-    browser: Browser, stage: Stage
-) -> None:
+def test_nodes_behind_a_partition_show_their_last_known_state(browser: Browser, stage: Stage) -> None:
     with opened(browser, stage.console()) as page:
         page.goto(f"/domains/{MINE}")
         panel = page.get_by_role("region", name=f"Link to {MINE}")

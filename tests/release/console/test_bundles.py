@@ -67,9 +67,7 @@ def test_a_release_is_exported_reviewed_and_imported(browser: Browser, tmp_path:
             *("create", "artifact", "global/gateway", "--kind", "package"),
             *("--component", "gateway", "--component-version", "7.1", "--payload", str(payload)),
         )
-        root(
-            "create", "policy", "global/release", "--version=gateway=7.1", "--soak-time=1s", "--yes"
-        )
+        root("create", "policy", "global/release", "--version=gateway=7.1", "--soak-time=1s", "--yes")
         with (
             showing(root) as root_address,
             showing(island) as island_address,

@@ -85,9 +85,7 @@ def test_a_delayed_node_shows_its_latency(fleet: Fleet, console: Page) -> None:
     assert_accessible(console)
 
 
-def test_scheduled_nodes_and_zones_are_edge_cached_until_they_return(
-    fleet: Fleet, console: Page
-) -> None:
+def test_scheduled_nodes_and_zones_are_edge_cached_until_they_return(fleet: Fleet, console: Page) -> None:
     zone = Controller(fleet, "zone", fleet.root)
     zone.install("join", fleet.root.create_token("--child", "zone"))
     fleet.root.ctl("set authority zone --sync=periodic --sync-frequency=10m")
@@ -102,9 +100,7 @@ def test_scheduled_nodes_and_zones_are_edge_cached_until_they_return(
         assert_accessible(console)
 
 
-def test_a_node_returns_and_replays_its_backlog(
-    fleet: Fleet, console: Page, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_node_returns_and_replays_its_backlog(fleet: Fleet, console: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     # Progress is measured per chunk.
     monkeypatch.setattr("souverix.node.link.replay.MAX_REPORTS_PER_CHUNK", 2)
     link = SlowMemoryLink(fleet.root.address, bytes_per_s=1e6, round_trip_s=0.4)

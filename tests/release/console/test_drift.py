@@ -21,9 +21,7 @@ def zone(fleet: Fleet) -> Controller:
     return zone
 
 
-def test_drifted_objects_are_counted_at_every_level(
-    fleet: Fleet, zone: Controller, console: Page
-) -> None:
+def test_drifted_objects_are_counted_at_every_level(fleet: Fleet, zone: Controller, console: Page) -> None:
     fleet.add_node("n2", fleet.root)
     zone.ctl("set node n1 --tag interconnect")
     fleet.root.ctl("set node n2 --tag interconnect")
@@ -79,23 +77,17 @@ def test_interconnect_limits_appear_as_drift(fleet: Fleet, zone: Controller, con
         expect(console.locator("#comparison").get_by_role("row", name=value).first).to_be_visible()
 
 
-def test_a_node_names_the_window_that_it_waits_for(
-    fleet: Fleet, zone: Controller, console: Page
-) -> None:
+def test_a_node_names_the_window_that_it_waits_for(fleet: Fleet, zone: Controller, console: Page) -> None:
     window = f"{datetime.now(UTC) + timedelta(days=3):%a} 02:00-04:00"
     zone.ctl(f"set domain zone --maintenance-window '{window}'")
     zone.ctl("create policy zone/base --config app:port=1 --yes")
     fleet.advance(seconds=15)
 
     console.goto("/nodes/n1")
-    expect(console.locator("#desired-state")).to_contain_text(
-        f"allows changes only during {window}"
-    )
+    expect(console.locator("#desired-state")).to_contain_text(f"allows changes only during {window}")
 
 
-def test_restricted_data_names_the_domain_that_keeps_it(
-    fleet: Fleet, zone: Controller, console: Page
-) -> None:
+def test_restricted_data_names_the_domain_that_keeps_it(fleet: Fleet, zone: Controller, console: Page) -> None:
     zone.ctl("set domain zone --restrict-data observations")
     fleet.advance(seconds=15)
 
@@ -103,9 +95,7 @@ def test_restricted_data_names_the_domain_that_keeps_it(
     expect(console.locator("#custody")).to_contain_text("observations: restricted to zone")
 
 
-def test_the_overview_lists_rollouts_by_policy(
-    fleet: Fleet, zone: Controller, console: Page
-) -> None:
+def test_the_overview_lists_rollouts_by_policy(fleet: Fleet, zone: Controller, console: Page) -> None:
     zone.ctl("create policy zone/sip --config app:port=1 --soak-time 1h --yes")
     fleet.advance(seconds=15)
 

@@ -16,15 +16,7 @@ from playwright.sync_api import Browser, ViewportSize, expect
 
 from souverix.client import Client
 from souverix.v1 import audit_pb2
-from tests.process.console.stage import (
-    ADMIN,
-    HARBOUR,
-    HARBOUR_ADMIN,
-    MINE_ADMIN,
-    REGION,
-    TOP,
-    Stage,
-)
+from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, REGION, TOP, Stage
 from tests.process.console.windows import BARRIERS, opened
 from tests.release.console.crawl import Document, crawl, samples
 from tests.release.console.figures import MESSAGES, Figures, agrees
@@ -89,10 +81,7 @@ def visit(request: pytest.FixtureRequest, stage: Stage, crawled: Crawled) -> Ite
     http = stage.http(user, at)
     pages = crawled(request.param)
     refused = audit_pb2.ListAuditEntriesRequest(
-        domain=at,
-        include_subtree=True,
-        principal=f"user:{user}",
-        outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
+        domain=at, include_subtree=True, principal=f"user:{user}", outcome=audit_pb2.AUDIT_OUTCOME_DENIED
     )
     refusals = [each.record.message for each in stage.client(ADMIN, at).call(refused).entries]
     yield Visit(http, stage.client(user, at), pages, refusals)
@@ -124,15 +113,11 @@ def test_pages_request_only_data_that_the_user_can_read(visit: Visit) -> None:
 
 
 def test_pages_show_no_raw_identifiers(visit: Visit) -> None:
-    _assert_none(
-        (text, page) for page in visit.pages for text in page.words if FOR_MACHINES.search(text)
-    )
+    _assert_none((text, page) for page in visit.pages for text in page.words if FOR_MACHINES.search(text))
 
 
 def test_every_count_is_labeled(visit: Visit) -> None:
-    _assert_none(
-        (text, page) for page in visit.pages for text in page.unmarked if COUNT.search(text)
-    )
+    _assert_none((text, page) for page in visit.pages for text in page.unmarked if COUNT.search(text))
 
 
 def test_every_number_matches_the_api(visit: Visit) -> None:
@@ -183,9 +168,7 @@ def test_every_page_is_accessible(browser: Browser, stage: Stage, crawled: Crawl
     assert not problems, "\n".join(problems)
 
 
-def test_pages_are_readable_without_javascript(
-    browser: Browser, stage: Stage, crawled: Crawled
-) -> None:
+def test_pages_are_readable_without_javascript(browser: Browser, stage: Stage, crawled: Crawled) -> None:
     with opened(browser, stage.console(), scripts=False) as page:
         for address in samples(crawled("fleet")):
             page.goto(address)

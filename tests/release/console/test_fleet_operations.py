@@ -50,9 +50,7 @@ def test_nodes_are_found_by_tag_and_policy(fleet: Fleet, console: Page) -> None:
     expect(console.get_by_role("rowheader")).to_have_text(["fans", "n3 indoor"])
 
 
-def test_bulk_actions_respect_permissions_and_lifecycle_constraints(
-    browser: Browser, fleet: Fleet
-) -> None:
+def test_bulk_actions_respect_permissions_and_lifecycle_constraints(browser: Browser, fleet: Fleet) -> None:
     add_nodes(fleet)
     with open_console(browser, fleet, fleet.add_user("vic", "viewer")) as page:
         page.goto(NODES)

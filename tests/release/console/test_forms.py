@@ -91,12 +91,8 @@ def command_on(page: httpx.Response) -> list[str]:
 # Offers and previews. These need the federation as it was staged, so they come first.
 
 
-@pytest.mark.parametrize(
-    ("user", "zone", "at"), [(HARBOUR_ADMIN, HARBOUR, TOP), (MINE_ADMIN, MINE, MINE)]
-)
-def test_zone_sees_its_part_of_a_rollout_and_who_can_control_it(
-    stage: Stage, user: str, zone: str, at: str
-) -> None:
+@pytest.mark.parametrize(("user", "zone", "at"), [(HARBOUR_ADMIN, HARBOUR, TOP), (MINE_ADMIN, MINE, MINE)])
+def test_zone_sees_its_part_of_a_rollout_and_who_can_control_it(stage: Stage, user: str, zone: str, at: str) -> None:
     person = stage.person(user, at)
     assert "codecs" in person.read(f"/domains/{zone}/rollouts")
     share = person.read(f"/domains/{zone}/rollouts/{REGION}.codecs")
@@ -104,9 +100,7 @@ def test_zone_sees_its_part_of_a_rollout_and_who_can_control_it(
     assert f"{zone}-n" in share
     assert f"{REGION}-n1" not in share
     assert f"Return {zone} to the revision that it ran before" in share
-    assert f"of {REGION} can transfer authority over {zone}" in person.read(
-        f"/domains/{zone}?selected=domains/{zone}"
-    )
+    assert f"of {REGION} can transfer authority over {zone}" in person.read(f"/domains/{zone}?selected=domains/{zone}")
 
 
 def test_rollout_with_too_many_failures_offers_only_relevant_actions(stage: Stage) -> None:
@@ -163,9 +157,7 @@ def test_edits_after_a_preview_require_a_new_preview(stage: Stage, hana: httpx.C
         ("max-unavailable", "0"), ("wave", "101%"), ("soak-time", "sometimes"),
     ],
 )  # fmt: skip
-def test_invalid_value_is_preserved_and_shown_with_its_error(
-    hana: httpx.Client, field: str, value: str
-) -> None:
+def test_invalid_value_is_preserved_and_shown_with_its_error(hana: httpx.Client, field: str, value: str) -> None:
     page = send(hana, hana.get(CREATE_JOB), TRIAL_JOB | {field: value})
     assert re.findall(r'name="([\w-]+)"[^>]* aria-invalid', page.text) == [field], text_of(page)
     assert fields_in(page).items() >= (TRIAL_JOB | {field: value}).items()
@@ -300,16 +292,10 @@ def log(stage: Stage, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path
     agent = [sys.executable, "-m", "souverix.node.main"]
     here = ["--config", str(config), "--state-dir", str(directory / "state")]
     line = line.replace("sudo souverix-node", " ".join(agent))
-    subprocess.run(
-        ["sh", "-c", f'{line} --no-start "$@"', "sh", *here], check=True, timeout=DEADLINE_S
-    )
+    subprocess.run(["sh", "-c", f'{line} --no-start "$@"', "sh", *here], check=True, timeout=DEADLINE_S)
     stage.federation.start_program(KIOSK, [*agent, "run", *here])
-    stage.run(
-        f"create role-binding {HARBOUR}/kiosk --role log-reader --member user:{ADMIN}", HARBOUR
-    )
-    wait_until(
-        lambda: stage.count(f"id = {KIOSK} mode = LIVE OR mode = DELAYED", HARBOUR), "the new node"
-    )
+    stage.run(f"create role-binding {HARBOUR}/kiosk --role log-reader --member user:{ADMIN}", HARBOUR)
+    wait_until(lambda: stage.count(f"id = {KIOSK} mode = LIVE OR mode = DELAYED", HARBOUR), "the new node")
     yield log
     stage.federation.processes.pop(f"agent/{KIOSK}").stop()
     stage.run(f"delete role-binding {HARBOUR}/kiosk", HARBOUR)
@@ -323,9 +309,7 @@ def test_token_is_shown_once_and_never_appears_in_a_url(stage: Stage) -> None:
     (secret,) = re.findall(rf"{HARBOUR}\.\w+\.(\w{{64}})", first.text)
     assert (first.history, first.headers["Cache-Control"]) == ([], "no-store")
     assert secret not in str(first.headers) + again.text
-    tokens = stage.client(HARBOUR_ADMIN).fetch_all(
-        enrollment_pb2.ListJoinTokensRequest(domain=HARBOUR)
-    )
+    tokens = stage.client(HARBOUR_ADMIN).fetch_all(enrollment_pb2.ListJoinTokensRequest(domain=HARBOUR))
     assert sum(each.spec.node == "once" for each in tokens.tokens) == 1
 
 
@@ -411,9 +395,7 @@ async def test_log_streams_are_limited_and_reopen_only_on_request(
 
 
 def test_token_form_points_to_the_controller_that_can_create_the_token(stage: Stage) -> None:
-    assert f"Only the controller for domain {MINE} can enroll" in stage.person().ask(
-        "add-node", domain=MINE
-    )
+    assert f"Only the controller for domain {MINE} can enroll" in stage.person().ask("add-node", domain=MINE)
     stage.run(f"create domain shed --parent {HARBOUR}", HARBOUR)
     page = stage.person(HARBOUR_ADMIN).ask("add-node", domain="shed")
     stage.run("delete domain shed", HARBOUR)

@@ -9,16 +9,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from tests.process.console.stage import (
-    CRANE,
-    HARBOUR,
-    MINE,
-    NODE,
-    REGION,
-    RELAY,
-    TOP,
-    Stage,
-)
+from tests.process.console.stage import CRANE, HARBOUR, MINE, NODE, REGION, RELAY, TOP, Stage
 from tests.process.console.windows import BARRIERS, opened
 from tools.lab.browser import PHONE, WIDE
 
@@ -42,12 +33,7 @@ def choose(page: Page, switch: str, choice: str) -> None:
 
 
 def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> None:
-    for domain, level in {
-        TOP: "global",
-        REGION: "regional",
-        HARBOUR: "local",
-        MINE: "local",
-    }.items():
+    for domain, level in {TOP: "global", REGION: "regional", HARBOUR: "local", MINE: "local"}.items():
         card = row(page, f"domains/{domain}").locator(".vertex")
         expect(card).to_be_in_viewport(ratio=1)
         expect(card.get_by_title("Authority level")).to_have_text(level)
@@ -59,15 +45,11 @@ def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> N
     expect(row(page, f"domains/{HARBOUR}")).to_contain_text("4 open conflicts")
     expect(row(page, f"domains/{MINE}")).to_contain_text("Autonomy full")
     expect(row(page, f"domains/{MINE}")).to_contain_text("unreachable for")
-    expect(page.locator(".totals")).to_contain_text(
-        re.compile(r"live\s+\d+.*healthy\s+\d+", re.DOTALL)
-    )
+    expect(page.locator(".totals")).to_contain_text(re.compile(r"live\s+\d+.*healthy\s+\d+", re.DOTALL))
 
 
 def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
-    open_link, lost_link = (
-        row(page, f"domains/{each}").locator(".edge") for each in (REGION, MINE)
-    )
+    open_link, lost_link = (row(page, f"domains/{each}").locator(".edge") for each in (REGION, MINE))
     expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓ \d+ queued"))
     expect(open_link.locator(".two-way")).to_be_visible()
     expect(lost_link).to_contain_text(re.compile(r"disconnected\s+lag \d"))
@@ -103,10 +85,7 @@ def test_one_switch_colours_the_nodes_and_the_legend_explains_them(page: Page) -
 
 
 def test_policies_and_trust_domains_are_outlined(page: Page) -> None:
-    for outline, choice, domain in (
-        ("Policy", f"{MINE}/base", MINE),
-        ("Trust domain", HARBOUR, HARBOUR),
-    ):
+    for outline, choice, domain in (("Policy", f"{MINE}/base", MINE), ("Trust domain", HARBOUR, HARBOUR)):
         choose(page, "Outline", outline)
         choose(page, "Boundary", choice)
         expect(page.locator("#canvas .boundary")).to_have_id(f"branch/domains/{domain}")
@@ -121,9 +100,7 @@ def test_a_relay_shows_its_failure_impact_and_relationships(page: Page) -> None:
     expect(page.get_by_label("Selection")).to_contain_text("Signalling")
 
 
-def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(
-    browser: Browser, stage: Stage
-) -> None:
+def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(browser: Browser, stage: Stage) -> None:
     with opened(browser, stage.console()) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/?colour=rollout&outline=policy&selected=domains/{MINE}")

@@ -138,10 +138,7 @@ def test_policy_is_created_after_a_validation_error_and_a_preview(job: Job, zone
     name = f"lights-{zone.link}"
     job.open("Policies")
     job.click("Create policy")
-    editor, invalid = (
-        job.field("Policy YAML"),
-        _policy(f"{HARBOUR}/{name}", "configuration: dimmed"),
-    )
+    editor, invalid = (job.field("Policy YAML"), _policy(f"{HARBOUR}/{name}", "configuration: dimmed"))
     editor.fill(invalid)
     job.click("Preview")
     expect(editor).to_have_value(invalid)
@@ -172,9 +169,7 @@ def test_a_policy_is_read_and_edited_with_a_preview(job: Job, zone: Zone) -> Non
 
 def _policy(name: str, app: str, *fields: str) -> str:
     """Returns the YAML of a policy, given one field of the component `app` and other fields of the spec."""
-    return "\n    ".join(
-        [f"policy:\n  name: {name}\n  spec:", "components:", f"  app: {{{app}}}", *fields]
-    )
+    return "\n    ".join([f"policy:\n  name: {name}\n  spec:", "components:", f"  app: {{{app}}}", *fields])
 
 
 def _configuration(zone: Zone, policy: str) -> Any:
@@ -188,9 +183,7 @@ def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
     job.open("Rollouts")
     job.click("Create policy")
     fields = (f"tags: [{name}]", "strategy: {waves: [{percent: 10}]}")
-    job.field("Policy YAML").fill(
-        _policy(f"{HARBOUR}/{name}", "targetVersion: souverix-rempart-1.6.0", *fields)
-    )
+    job.field("Policy YAML").fill(_policy(f"{HARBOUR}/{name}", "targetVersion: souverix-rempart-1.6.0", *fields))
     job.click("Preview")
     job.sees("1 node to update")
     assert name not in str(zone.run("get rollouts"))
@@ -198,9 +191,7 @@ def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
     wait_until(lambda: "rempart-1.6.0" in str(zone.run(f"get node {node}")), "the new version")
 
 
-def test_paused_rollout_shows_the_reason_and_can_be_stopped_from_its_page(
-    job: Job, zone: Zone
-) -> None:
+def test_paused_rollout_shows_the_reason_and_can_be_stopped_from_its_page(job: Job, zone: Zone) -> None:
     name = f"tune-{zone.link}"
     failing = f"--action 'run-script tune' --filter 'id = {GATEWAY}'"
     zone.run(f"create job {HARBOUR}/{name} {failing}")
@@ -216,10 +207,7 @@ def test_paused_rollout_shows_the_reason_and_can_be_stopped_from_its_page(
 
 def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) -> None:
     question = f"get affected-nodes openssl --domain {HARBOUR}"
-    wait_until(
-        lambda: not zone.run(question)["counts"].get("unknownNotRead"),
-        "the SBOMs",
-    )
+    wait_until(lambda: not zone.run(question)["counts"].get("unknownNotRead"), "the SBOMs")
     job.open("Software")
     job.field("Package").fill("openssl")
     job.click("Search")
@@ -232,12 +220,8 @@ def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) ->
     assert {row["Node"] for row in rows} == nodes
 
 
-@pytest.mark.parametrize(
-    ("button", "channel"), [("Keep this value", 11), ("Restore this value", 36)]
-)
-def test_conflict_can_be_resolved_for_either_side(
-    job: Job, zone: Zone, button: str, channel: int
-) -> None:
+@pytest.mark.parametrize(("button", "channel"), [("Keep this value", 11), ("Restore this value", 36)])
+def test_conflict_can_be_resolved_for_either_side(job: Job, zone: Zone, button: str, channel: int) -> None:
     policy = next(each for each in CONTESTED if _is_contested(zone, each))
     job.open("Conflicts")
     conflict = job.main.get_by_role("heading", name=policy).locator("..")
@@ -289,9 +273,7 @@ def test_outage_report_can_be_viewed(job: Job, zone: Zone) -> None:
 
 def test_zone_explains_why_it_cannot_transfer_its_own_authority(job: Job) -> None:
     job.click(HARBOUR)
-    job.sees(
-        f"{HARBOUR}-control is the master-of-record for {HARBOUR}", f"administrator of {REGION}"
-    )
+    job.sees(f"{HARBOUR}-control is the master-of-record for {HARBOUR}", f"administrator of {REGION}")
     expect(job.main.get_by_role("link", name="Transfer to")).to_have_count(0)
 
 
@@ -306,11 +288,7 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
             job.sees(receiver)
             job.field("Reason (for the audit log)").fill("works at the site")
             job.click("Transfer authority")
-            job.sees(
-                f"{receiver} is the master-of-record"
-                if zone.link == "linked"
-                else "Transfer pending"
-            )
+            job.sees(f"{receiver} is the master-of-record" if zone.link == "linked" else "Transfer pending")
 
     region, site = f"{REGION}-control", f"{HARBOUR}-control"
     if zone.link == "apart":
@@ -320,10 +298,7 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
     for receiver in (region, site):
         hand_over(receiver)
         assert record()["masterOfRecord"] == receiver
-    wait_until(
-        lambda: zone.run(f"get domain {HARBOUR}")["domain"]["authority"]["record"] == record(),
-        "the zone",
-    )
+    wait_until(lambda: zone.run(f"get domain {HARBOUR}")["domain"]["authority"]["record"] == record(), "the zone")
 
 
 @pytest.fixture(scope="module")
@@ -348,9 +323,7 @@ def test_action_beyond_the_sites_autonomy_is_rejected_with_a_reason(
 ) -> None:
     with opened(browser, bound_site.console(MINE_ADMIN)) as page:
         job = Job(page)
-        job.sees(
-            f"{MINE} is disconnected from {REGION}", f"may not {limit}", "may not set versions"
-        )
+        job.sees(f"{MINE} is disconnected from {REGION}", f"may not {limit}", "may not set versions")
         job.open(entry)
         job.click(button)
         job.field(field).fill(_policy(f"{MINE}/forbidden", "targetVersion: souverix-rempart-1.6.0"))

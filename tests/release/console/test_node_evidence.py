@@ -27,9 +27,7 @@ APPLIANCE = ApplianceHost("n1")
 def signers(fleet: Fleet) -> Signers:
     """A build system and a manufacturer that the fleet trusts."""
     signers = Signers()
-    policy = artifact_pb2.SupplyPolicy(
-        name="domains/global/supply-policy", spec=signers.supply_policy()
-    )
+    policy = artifact_pb2.SupplyPolicy(name="domains/global/supply-policy", spec=signers.supply_policy())
     fleet.root.api.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
     return signers
 
@@ -104,9 +102,7 @@ def test_hardware_shows_its_origin_and_a_changed_serial_number(fleet: Fleet, con
 
 def test_firmware_shows_its_signature_chain(fleet: Fleet, console: Page, signers: Signers) -> None:
     fleet.root.api.CreateArtifact(
-        artifact_pb2.CreateArtifactRequest(
-            domain="global", artifact_id="firmware", spec=signers.build_firmware()
-        )
+        artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="firmware", spec=signers.build_firmware())
     )
     add_appliance(fleet, APPLIANCE.delivery_record())
 
@@ -152,8 +148,4 @@ def test_a_changed_file_fails_the_attestation(fleet: Fleet, console: Page) -> No
 
     measured.write_text("mode = open\n")
     fleet.root.ctl("create attestation n1 --wait", code=ExitCode.FAILED)
-    expect_shown(
-        open_custody_link(console, "Attestation", "failed"),
-        "measurements differ",
-        "Failed registers files",
-    )
+    expect_shown(open_custody_link(console, "Attestation", "failed"), "measurements differ", "Failed registers files")

@@ -8,17 +8,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Page, expect
 
-from tests.process.console.stage import (
-    ADMIN,
-    BUOY,
-    GATEWAY,
-    HARBOUR,
-    HARBOUR_ADMIN,
-    NODE,
-    REGION,
-    SICK,
-    Stage,
-)
+from tests.process.console.stage import ADMIN, BUOY, GATEWAY, HARBOUR, HARBOUR_ADMIN, NODE, REGION, SICK, Stage
 from tests.process.console.windows import BARRIERS, opened
 from tools.lab.browser import PHONE, WIDE
 

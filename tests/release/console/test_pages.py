@@ -72,9 +72,7 @@ def test_connected_zone_with_an_unknown_backlog_is_not_shown_as_in_sync(stage: S
 
 
 @pytest.mark.parametrize("at", [TOP, REGION, HARBOUR])
-def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(
-    stage: Stage, at: str
-) -> None:
+def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(stage: Stage, at: str) -> None:
     text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}?selected=nodes/{RELAY}")
     assert re.search(rf"Control would be lost for 1 node \w+ behind {RELAY}", text)
     assert "Traffic that leaves your domain is hidden" in text
@@ -129,13 +127,7 @@ def test_the_history_of_a_node_goes_back_to_its_registration(stage: Stage) -> No
 
 def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: Stage) -> None:
     shown = stage.person(HARBOUR_ADMIN).read(f"/nodes/{CRANE}")
-    for fact in (
-        "Labels site=quay",
-        "Tags outdoor",
-        f"Relay {RELAY}",
-        "contact < 1m ago",
-        "Memory",
-    ):
+    for fact in ("Labels site=quay", "Tags outdoor", f"Relay {RELAY}", "contact < 1m ago", "Memory"):
         assert fact in shown
 
 
@@ -183,9 +175,7 @@ def rows_of(export: httpx.Response) -> list[dict[str, str]]:
 def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: Stage) -> None:
     call = stage.client(HARBOUR_ADMIN).call
     resources = {
-        "command unsuccessful": call(command_pb2.ListCommandsRequest(domain=HARBOUR))
-        .commands[0]
-        .name,
+        "command unsuccessful": call(command_pb2.ListCommandsRequest(domain=HARBOUR)).commands[0].name,
         "conflict open": call(conflict_pb2.ListConflictsRequest(domain=HARBOUR)).conflicts[0].name,
         "rollout blocked": "jobs/recalibrate",
         "policy degraded": "policies/clocks",
@@ -220,9 +210,7 @@ def test_audit_log_pages_and_export_include_every_entry(stage: Stage) -> None:
         pages.append(browser.get(following[0]))
     rows = rows_of(browser.get(links(pages[-1], "Export as CSV")[0]))
     # Entries of other tests can still be on their way up.
-    assert (
-        PAGE_SIZE < len(entries) <= sum(page.text.count("<tr>") - 1 for page in pages) <= len(rows)
-    )
+    assert PAGE_SIZE < len(entries) <= sum(page.text.count("<tr>") - 1 for page in pages) <= len(rows)
     assert {row["Outcome"] for row in rows} == {"allowed"}
     times = [row["Time"] for row in rows]
     assert times == sorted(times, reverse=True)

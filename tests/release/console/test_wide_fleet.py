@@ -47,9 +47,7 @@ def test_each_domain_shows_its_node_count_and_drift(console: Page) -> None:
     console.goto("/domains/region-0?colour=drift")
     for domain, nodes, drifting in (("region-0", "100 nodes", "2"), ("z0007", "1 node", "1")):
         expect_shown(card(console, f"domains/{domain}"), nodes)
-        expect(card(console, f"domains/{domain}").get_by_title("drifting")).to_have_text(
-            f"{drifting} drifting"
-        )
+        expect(card(console, f"domains/{domain}").get_by_title("drifting")).to_have_text(f"{drifting} drifting")
     expect_shown(console.locator(".heat-map"), r"z0007 1 100\s*%")
 
 

@@ -30,9 +30,7 @@ THIEF, TWIN, STRANGER = 4, 5, 6
 
 
 @pytest.fixture
-def federation(
-    tmp_path: Path, etcd_binary: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[LocalFederation]:
+def federation(tmp_path: Path, etcd_binary: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalFederation]:
     monkeypatch.setenv("PATH", f"{etcd_binary.parent}:{os.environ['PATH']}")
     plans = [DomainPlan(ROOT, log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
     # The test waits for a lease to expire.
@@ -46,14 +44,8 @@ def federation(
             process.kill()
 
 
-def test_controller_scales_to_three_replicas_and_survives_losing_the_first(
-    federation: LocalFederation,
-) -> None:
-    directory, settings, ctl = (
-        federation.directory,
-        federation.config_path(ROOT),
-        Ctl.at(federation, ROOT),
-    )
+def test_controller_scales_to_three_replicas_and_survives_losing_the_first(federation: LocalFederation) -> None:
+    directory, settings, ctl = (federation.directory, federation.config_path(ROOT), Ctl.at(federation, ROOT))
     member_ports = defaultdict[int, str](lambda: str(free_port(())))
 
     def create_token(replica: str) -> str:
@@ -65,9 +57,7 @@ def test_controller_scales_to_three_replicas_and_survives_losing_the_first(
 
     def start_replica(host: int) -> None:
         config = f"--config={federation.config_path(ROOT, host)}"
-        federation.start_program(
-            f"r{host}", [sys.executable, "-m", "controller.main", "run", config]
-        )
+        federation.start_program(f"r{host}", [sys.executable, "-m", "controller.main", "run", config])
         run_controller("health", config, "--wait", "90")
 
     def learned(state_dir: str) -> list[str]:
@@ -101,9 +91,7 @@ def test_controller_scales_to_three_replicas_and_survives_losing_the_first(
     token, request, answer = create_token("r3"), directory / "request", directory / "answer"
     join(3, token, "--request-out", request)
     ctl("pki", "admit", request, "--out", answer)
-    assert "failed to decrypt the backup with the key" in join(
-        STRANGER, token, "--answer", answer, code=1
-    )
+    assert "failed to decrypt the backup with the key" in join(STRANGER, token, "--answer", answer, code=1)
     join(3, token, "--answer", answer)
     start_replica(3)
     others = [federation.address(ROOT, 2), federation.address(ROOT, 3)]

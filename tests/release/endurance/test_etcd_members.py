@@ -85,19 +85,10 @@ class Cluster:
 
         wait_until(try_once, f"the leadership of {member.name}")
 
-    def _call(
-        self, words: Sequence[str], at: Sequence[EtcdProcess]
-    ) -> subprocess.CompletedProcess[str]:
+    def _call(self, words: Sequence[str], at: Sequence[EtcdProcess]) -> subprocess.CompletedProcess[str]:
         endpoints = ",".join(member.endpoint for member in at)
-        command = [
-            str(self.etcdctl_binary),
-            f"--endpoints={endpoints}",
-            "--command-timeout=30s",
-            *words,
-        ]
-        return subprocess.run(
-            command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, check=False
-        )
+        command = [str(self.etcdctl_binary), f"--endpoints={endpoints}", "--command-timeout=30s", *words]
+        return subprocess.run(command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, check=False)
 
     def status(self, member: EtcdProcess) -> dict[str, Any]:
         """Returns what a member says of itself."""
@@ -125,16 +116,10 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(
-    start_process: ProcessStarter,
-    etcd_binary: Path,
-    etcdctl_binary: Path,
-    tmp_path: Path,
-) -> Cluster:
+def cluster(start_process: ProcessStarter, etcd_binary: Path, etcdctl_binary: Path, tmp_path: Path) -> Cluster:
     quota = f"--quota-backend-bytes={QUOTA_BYTES}"
     members = [
-        EtcdProcess(start_process, etcd_binary, tmp_path / name, quota, name=name)
-        for name in ("m1", "m2", "m3")
+        EtcdProcess(start_process, etcd_binary, tmp_path / name, quota, name=name) for name in ("m1", "m2", "m3")
     ]
     started = Cluster(members, etcdctl_binary)
     started.start()
@@ -189,10 +174,7 @@ def check_writes(load: PolicyLoad, cluster: Cluster, federation: LocalFederation
     assert all(times[f"request-{policy}"] == 1 for policy in load.acknowledged)
     assert set(times.values()) == {1}
     with federation.clients(DOMAIN) as client:
-        wait_until(
-            lambda: set(load.acknowledged) <= set(all_policies(client, DOMAIN)),
-            "all writes are read",
-        )
+        wait_until(lambda: set(load.acknowledged) <= set(all_policies(client, DOMAIN)), "all writes are read")
 
 
 @pytest.fixture
@@ -206,9 +188,7 @@ def load(cluster: Cluster, federation: LocalFederation) -> Iterator[PolicyLoad]:
     check_writes(load, cluster, federation)
 
 
-def test_writes_continue_after_the_etcd_leader_is_killed(
-    cluster: Cluster, load: PolicyLoad
-) -> None:
+def test_writes_continue_after_the_etcd_leader_is_killed(cluster: Cluster, load: PolicyLoad) -> None:
     for _ in range(2):
         leader = cluster.leader()
         cluster.kill(leader)
@@ -241,9 +221,7 @@ def test_writes_continue_during_leadership_transfer(cluster: Cluster, load: Poli
         wait_for_writes(load)
 
 
-def test_writes_fail_without_quorum_and_resume_when_it_returns(
-    cluster: Cluster, load: PolicyLoad
-) -> None:
+def test_writes_fail_without_quorum_and_resume_when_it_returns(cluster: Cluster, load: PolicyLoad) -> None:
     for member in cluster.members[:2]:
         cluster.kill(member)
     wait_until(lambda: load.refusals, "an error for the caller")

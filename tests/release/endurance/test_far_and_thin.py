@@ -112,17 +112,13 @@ class Site:
         with self.clients(ZONE) as zone:
             request = node_pb2.ListEventsRequest(node=node, aspects=["link_state"])
             events = zone.stub.ListEvents(request).events
-        return [
-            connectivity_pb2.ConnectivityMode.Value(each.record.document["mode"]) for each in events
-        ]
+        return [connectivity_pb2.ConnectivityMode.Value(each.record.document["mode"]) for each in events]
 
     def start_agent(self, node: str, server: str) -> None:
         directory = self.federation.directory / f"gateway-{node}"
         directory.mkdir()
         settings = directory.with_suffix(".toml")
-        settings.write_text(
-            f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{directory}' }}\n"
-        )
+        settings.write_text(f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{directory}' }}\n")
         self.federation.start_agent(ZONE, node, "--config", str(settings), server=server)
 
     def release(self, name: str) -> tuple[Path, bytes]:
@@ -156,10 +152,7 @@ class Site:
 
 @contextmanager
 def running_site(directory: Path, line: Line) -> Iterator[Site]:
-    plans = [
-        DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-        DomainPlan(ZONE, ROOT, log="sqlite"),
-    ]
+    plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
     federation = LocalFederation(
         directory,
         plans,
@@ -168,10 +161,7 @@ def running_site(directory: Path, line: Line) -> Iterator[Site]:
     )
     with ExitStack() as stack:
         ends = {"operator": ROOT, ZONE: ROOT, RELAY: ZONE, ALONE: ZONE}
-        links = {
-            name: stack.enter_context(LinkProxy(federation.address(domain)))
-            for name, domain in ends.items()
-        }
+        links = {name: stack.enter_context(LinkProxy(federation.address(domain))) for name, domain in ends.items()}
         federation.parent_addresses[f"{ZONE}-control"] = [links[ZONE].endpoint]
         stack.enter_context(federation).start_all()
         site = Site(line, federation, links)
@@ -223,9 +213,7 @@ def send_backlog(site: Site) -> None:
         for name in names:
             spec = policy_pb2.PolicySpec(tags=["none"])
             spec.components["app"].configuration.update({"noise": random_text(POLICY_BYTES)})
-            zone.stub.CreatePolicy(
-                policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=name, spec=spec)
-            )
+            zone.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=name, spec=spec))
         wait_until(lambda: root.policy(ZONE, names[-1]), "the backlog at the root", PATIENCE_S)
         assert all(root.policy(ZONE, name) for name in names)
 
@@ -275,10 +263,7 @@ def work_as_a_site(site: Site) -> None:
     modes_before = {node: len(site.past_modes(node)) for node in NODES}
     wait_until(lambda: site.logged(f"agent/{BEHIND_RELAY}", " linked ") == 2, "links", PATIENCE_S)
     side_by_side(partial(send_backlog, site), partial(update_nodes, site))
-    side_by_side(
-        partial(configure_node, site, BEHIND_RELAY, RELAY),
-        partial(configure_node, site, ALONE, ALONE),
-    )
+    side_by_side(partial(configure_node, site, BEHIND_RELAY, RELAY), partial(configure_node, site, ALONE, ALONE))
     wait_until(lambda: {*map(site.mode, NODES)} == {site.line.mode}, "the true modes", PATIENCE_S)
     for node in NODES:
         modes = site.past_modes(node)[: -modes_before[node]]
@@ -290,9 +275,7 @@ def work_as_a_site(site: Site) -> None:
         assert "CLOCK" not in site.ctl(domain)("get", "attention", "-o", "json").out
 
 
-def test_all_data_arrives_with_few_retransmissions_and_accurate_connectivity_modes(
-    tmp_path: Path,
-) -> None:
+def test_all_data_arrives_with_few_retransmissions_and_accurate_connectivity_modes(tmp_path: Path) -> None:
     """Both lines run at once, because each mostly waits."""
 
     def run(line: Line) -> None:

@@ -37,9 +37,7 @@ def lose_root(federation: LocalFederation) -> None:
         federation.host_dir(ROOT, replica).rename(federation.directory / f"stolen-{replica}")
 
 
-def replace_keys(
-    federation: LocalFederation, *options: str, root_key: str = "", code: int = 0
-) -> Printed:
+def replace_keys(federation: LocalFederation, *options: str, root_key: str = "", code: int = 0) -> Printed:
     offline = federation.directory / "offline"
     return run_controller(
         *("restore", federation.directory / "backup", "--replace-keys"),
@@ -60,20 +58,12 @@ def finish_recovery(federation: LocalFederation) -> Ctl:
     shutil.copytree(tls, federation.context(ROOT).tls, dirs_exist_ok=True)
     federation.wait_for_leader(ROOT)
     ctl, proof = Ctl.at(federation, ROOT), run_controller("restore", "--print-proof", config).out
-    ctl(
-        "federation",
-        "confirm-membership",
-        "--reason=stolen",
-        "--yes",
-        f"--restore-proof={proof.strip()}",
-    )
+    ctl("federation", "confirm-membership", "--reason=stolen", "--yes", f"--restore-proof={proof.strip()}")
     ctl("create", "policy", "global/after", "--config=app:after=1")
 
     @eventually
     def _() -> None:
-        policies = Ctl.at(federation, "zone")(
-            "get", "policies", "--domain", ROOT, "-o", "json"
-        ).json
+        policies = Ctl.at(federation, "zone")("get", "policies", "--domain", ROOT, "-o", "json").json
         assert {policy["id"] for policy in policies["policies"]} == {"before", "after"}
 
     return ctl
@@ -100,9 +90,7 @@ def test_managed_etcd_becomes_a_new_cluster_that_replicas_can_join(tmp_path: Pat
         assert membership is not None
         assert membership.authority != stolen_membership.authority
         token = ctl("create", "token", "--replica=r2", "-o", "json").json["fullToken"]
-        run_controller(
-            "join", token, f"--member-port={free_port(())}", *federation.host_options(ROOT, 2)
-        )
+        run_controller("join", token, f"--member-port={free_port(())}", *federation.host_options(ROOT, 2))
         federation.start_controller(ROOT, 2)
         federation.wait_for_authority(ROOT, replica=2)
         ctl.server = federation.address(ROOT, 2)

@@ -51,19 +51,7 @@ HOSTILE_TEXTS = (
 
 INT_EDGES = (0, 1, -1, 2, 100, 1000, 1001, 2**31 - 1, -(2**31), 2**63 - 1, -(2**63), 2**64 - 1)
 
-FLOATS = (
-    0.0,
-    -0.0,
-    1.0,
-    -1.0,
-    0.5,
-    1e308,
-    -1e308,
-    5e-324,
-    float("inf"),
-    -float("inf"),
-    float("nan"),
-)
+FLOATS = (0.0, -0.0, 1.0, -1.0, 0.5, 1e308, -1e308, 5e-324, float("inf"), -float("inf"), float("nan"))
 
 #: (bits, signed) of the integer types.
 _INTEGERS = {
@@ -159,10 +147,7 @@ class RequestMaker:
             setattr(made, field.name, self._scalar(field))
 
     def _fill_map(self, held: Any, field: Any) -> None:
-        key, value = (
-            field.message_type.fields_by_name["key"],
-            field.message_type.fields_by_name["value"],
-        )
+        key, value = (field.message_type.fields_by_name["key"], field.message_type.fields_by_name["value"])
         for _ in range(self._chance.choice((1, 2, 70))):
             if value.type == FieldDescriptor.TYPE_MESSAGE:
                 held[self._scalar(key)].CopyFrom(self.message(value.message_type, MAX_LEVELS))
@@ -184,9 +169,7 @@ class RequestMaker:
             known = [value.number for value in field.enum_type.values]
             return chance.choice(known if self._honest else [*known, -1, 99, 2**31 - 1])
         if field.type in (FieldDescriptor.TYPE_DOUBLE, FieldDescriptor.TYPE_FLOAT):
-            return chance.choice(
-                [*FLOATS, chance.uniform(-1e6, 1e6)][: None if field.type == 1 else 5]
-            )
+            return chance.choice([*FLOATS, chance.uniform(-1e6, 1e6)][: None if field.type == 1 else 5])
         if field.type == FieldDescriptor.TYPE_BYTES:
             return chance.randbytes(chance.choice((0, 1, 16, 32, 70_000)))
         return self._text(field.name)
@@ -201,18 +184,12 @@ class RequestMaker:
         if drawn < 0.97:
             word = self._vocabulary.word(chance, field)
             at = chance.randrange(len(word) + 1)
-            return (
-                word[:at]
-                + chance.choice(("", "x", "/", "\n", "é", "0"))
-                + word[at + chance.randrange(2) :]
-            )
+            return word[:at] + chance.choice(("", "x", "/", "\n", "é", "0")) + word[at + chance.randrange(2) :]
         return chance.choice("xé/-") * chance.choice((64, 129, 5_000, 300_000))
 
 
 def _is_map(field: Any) -> bool:
-    return bool(
-        field.type == FieldDescriptor.TYPE_MESSAGE and field.message_type.GetOptions().map_entry
-    )
+    return bool(field.type == FieldDescriptor.TYPE_MESSAGE and field.message_type.GetOptions().map_entry)
 
 
 # Messages with a special meaning.
@@ -225,18 +202,7 @@ def _time(chance: random.Random, made: Any) -> None:
 
 
 def _mask(chance: random.Random, made: Any) -> None:
-    paths = (
-        "*",
-        "",
-        "spec",
-        "desired_state",
-        "spec.version",
-        "no.such.field",
-        "name",
-        "a..b",
-        "é",
-        "spec.",
-    )
+    paths = ("*", "", "spec", "desired_state", "spec.version", "no.such.field", "name", "a..b", "é", "spec.")
     made.paths.extend(chance.choices(paths, k=chance.choice((0, 1, 1, 2, 500))))
 
 
@@ -310,9 +276,7 @@ def _no_utf8(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
 
 def _unknown(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
     number = chance.choice((99, 19_000, 2**29 - 1))
-    return (
-        data + _delimited(number, chance.randbytes(20)) + _varint(number << 3) + _varint(2**64 - 1)
-    )
+    return data + _delimited(number, chance.randbytes(20)) + _varint(number << 3) + _varint(2**64 - 1)
 
 
 def _nested(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:

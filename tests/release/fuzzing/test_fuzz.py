@@ -20,9 +20,7 @@ import grpc
 import pytest
 from google.protobuf import descriptor_pool, json_format, message_factory
 from google.protobuf.descriptor import MethodDescriptor
-from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
-    ProtoReflectionDescriptorDatabase,
-)
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from controller.rpc.calls import REJECTIONS_BURST, REJECTIONS_PER_S
 from souverix.v1 import audit_pb2, command_pb2, node_pb2
@@ -79,10 +77,7 @@ class Tally:
 
 @pytest.fixture
 def federation(tmp_path: Path) -> Iterator[LocalFederation]:
-    plans = [
-        DomainPlan(DOMAIN, kind="global", level="global", log="sqlite"),
-        DomainPlan(CHILD, DOMAIN, log="sqlite"),
-    ]
+    plans = [DomainPlan(DOMAIN, kind="global", level="global", log="sqlite"), DomainPlan(CHILD, DOMAIN, log="sqlite")]
     # Without RBAC, requests also reach the methods that only nodes and controllers may call.
     with LocalFederation(tmp_path, plans, setup=Setup.PLAINTEXT) as started:
         started.start_controller(DOMAIN)
@@ -95,11 +90,7 @@ def methods_of(address: str) -> list[MethodDescriptor]:
     with grpc.insecure_channel(address) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
-        return [
-            method
-            for name in sorted(database.get_services())
-            for method in pool.FindServiceByName(name).methods
-        ]
+        return [method for name in sorted(database.get_services()) for method in pool.FindServiceByName(name).methods]
 
 
 def populate(clients: Clients) -> list[str]:
@@ -110,8 +101,7 @@ def populate(clients: Clients) -> list[str]:
         clients.stub.CreateNode(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
     command = clients.stub.IssueCommand(
         command_pb2.IssueCommandRequest(
-            targets=command_pb2.Targets(nodes=["n1"]),
-            action=command_pb2.Action(ping=command_pb2.Ping()),
+            targets=command_pb2.Targets(nodes=["n1"]), action=command_pb2.Action(ping=command_pb2.Ping())
         ),
         timeout=DEADLINE_S,
         metadata=PRINCIPAL,
@@ -148,9 +138,7 @@ class Fuzz:
             else:
                 self.tally.answered += 1
 
-    async def _send(
-        self, method: MethodDescriptor, requests: list[bytes], timeout_s: float | None
-    ) -> None:
+    async def _send(self, method: MethodDescriptor, requests: list[bytes], timeout_s: float | None) -> None:
         path = f"/{method.containing_service.full_name}/{method.name}"
         if not (method.client_streaming or method.server_streaming):
             call = self._channel.unary_unary(path)
@@ -163,9 +151,7 @@ class Fuzz:
             # The asyncio client fails by itself where a stream ends while it writes.
             await asyncio.to_thread(self._talk, path, requests, timeout_s)
             return
-        stream = self._channel.unary_stream(path)(
-            requests[0], timeout=timeout_s, metadata=PRINCIPAL
-        )
+        stream = self._channel.unary_stream(path)(requests[0], timeout=timeout_s, metadata=PRINCIPAL)
         async for data in stream:
             reply = message_factory.GetMessageClass(method.output_type).FromString(data)
             self._vocabulary.learn(reply)
@@ -175,13 +161,7 @@ class Fuzz:
             pass
 
     def _judge(
-        self,
-        method: MethodDescriptor,
-        number: int,
-        requests: list[bytes],
-        error: Any,
-        *,
-        impatient: bool,
+        self, method: MethodDescriptor, number: int, requests: list[bytes], error: Any, *, impatient: bool
     ) -> None:
         code = error.code()
         may_be_quiet = impatient or method.server_streaming
@@ -227,9 +207,7 @@ def refusals_audited(clients: Clients) -> int:
     count, token = 0, ""
     while True:
         page: audit_pb2.ListAuditEntriesResponse = clients.stub.ListAuditEntries(
-            audit_pb2.ListAuditEntriesRequest(page_size=1000, page_token=token),
-            timeout=DEADLINE_S,
-            metadata=PRINCIPAL,
+            audit_pb2.ListAuditEntriesRequest(page_size=1000, page_token=token), timeout=DEADLINE_S, metadata=PRINCIPAL
         )
         count += sum(e.record.outcome in refused for e in page.entries)
         token = page.next_page_token

@@ -24,9 +24,7 @@ def test_hostile_runs_do_no_harm(zones_runs: Runs) -> None:
     assert {"CHAIN_MISMATCH", "SEAL_INVALID", "OWN_STREAM_AHEAD"} <= set(attacked.outcomes)
 
 
-def test_skipped_signature_check_is_detected(
-    zones_runs: Runs, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_skipped_signature_check_is_detected(zones_runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyRing, "is_seal_valid", lambda *_: True)
     with pytest.raises(Harmed, match="taken for genuine"):
         attack("run", zones_runs, SEED, 300)
@@ -37,9 +35,7 @@ def test_hostile_bundles_are_harmless_and_a_harmful_one_is_detected(
 ) -> None:
     with bundles(tmp_path) as target:
         attacked = attack("bundle", target, SEED, 150)
-        assert {"BUNDLE_SIGNATURE_INVALID", "BUNDLE_WRONG_AUDIENCE", "BUNDLE_EXPIRED"} <= set(
-            attacked.outcomes
-        )
+        assert {"BUNDLE_SIGNATURE_INVALID", "BUNDLE_WRONG_AUDIENCE", "BUNDLE_EXPIRED"} <= set(attacked.outcomes)
         genuine, take = target.originals[0], Bundles.take
 
         def take_in(self: Bundles, data: bytes) -> str:

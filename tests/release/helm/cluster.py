@@ -45,10 +45,7 @@ class Cluster:
             "/api/v1/namespaces/{namespace}/pods/{name}/status".format_map(pod["metadata"]),
             json={
                 "metadata": {"resourceVersion": pod["metadata"]["resourceVersion"]},
-                "status": {
-                    "phase": phase,
-                    "conditions": [{"type": "Ready", "status": str(is_ready)}],
-                },
+                "status": {"phase": phase, "conditions": [{"type": "Ready", "status": str(is_ready)}]},
             },
             headers={"Content-Type": "application/merge-patch+json"},
         )

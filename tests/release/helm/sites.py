@@ -46,9 +46,7 @@ class Site:
     ) -> Target:
         chart = {
             "Chart.yaml": f"{{apiVersion: v2, name: sbc, version: {version}.0.0}}".encode(),
-            "templates/all.yaml": "".join(
-                f"---\n# YAML\n{json.dumps(item)}\n" for item in objects
-            ).encode(),
+            "templates/all.yaml": "".join(f"---\n# YAML\n{json.dumps(item)}\n" for item in objects).encode(),
             **({"crds/crd.yaml": json.dumps(crd).encode()} if crd else {}),
             **(files or {}),
         }
@@ -85,9 +83,7 @@ class Site:
     def wait_for_images(self, *images: str) -> None:
         def are_running() -> bool:
             pods = self.cluster.list_pods(self.name)
-            found = [
-                (pod["spec"]["containers"][0]["image"], pod["status"]["phase"]) for pod in pods
-            ]
+            found = [(pod["spec"]["containers"][0]["image"], pod["status"]["phase"]) for pod in pods]
             return sorted(found) == [(image, "Running") for image in images]
 
         wait_until(are_running, f"the pods run {images}", WITHIN_S)

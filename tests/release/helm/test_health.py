@@ -25,9 +25,7 @@ from tools.lab.waiting import wait_until
         ("Deployment", {"paused": True}, "paused"),
     ],
 )
-def test_version_that_no_pod_runs_is_degraded(
-    site: Site, kind: str, spec: Object, reason: str
-) -> None:
+def test_version_that_no_pod_runs_is_degraded(site: Site, kind: str, spec: Object, reason: str) -> None:
     """These workloads stay fully available after an upgrade, because they keep their old pods."""
     site.install(site.release("1", workload(kind, "sbc:1")))
     site.wait_for_health()
@@ -41,11 +39,7 @@ def test_version_that_no_pod_runs_is_degraded(
 def test_partial_partition_is_healthy_with_a_warning(site: Site) -> None:
     strategy = {"rollingUpdate": {"partition": 1}}
     for version in "12":
-        site.install(
-            site.release(
-                version, workload("StatefulSet", f"sbc:{version}", updateStrategy=strategy)
-            )
-        )
+        site.install(site.release(version, workload("StatefulSet", f"sbc:{version}", updateStrategy=strategy)))
         site.wait_for_images("sbc:1", f"sbc:{version}")
         assert (site.wait_for_health().values["warning"] != "none") == (version == "2")
 
@@ -56,8 +50,7 @@ def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> 
     site.install(site.release("1", trunk(site.group, peer="a"), crd=crd))
     status = {"conditions": [{"type": "Ready", "status": "True", "observedGeneration": 1}]}
     site.kubectl(
-        f"patch trunks.{site.group} carrier --subresource=status --type=merge --patch",
-        json.dumps({"status": status}),
+        f"patch trunks.{site.group} carrier --subresource=status --type=merge --patch", json.dumps({"status": status})
     )
     site.wait_for_health()
     site.install(site.release("2", trunk(site.group, peer="b"), crd=crd))
@@ -66,15 +59,9 @@ def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> 
 
 def test_key_that_a_release_drops_from_a_secret_is_removed(site: Site) -> None:
     """Server-side apply tracks `stringData`, but the server stores `data`, in which a dropped key stays."""
-    old = site.install(
-        site.release("1", resource("Secret", "stir", stringData={"old.key": "a", "both": "b"}))
-    )
-    site.kubectl(
-        "patch secret stir --field-manager=operator --patch", '{"data": {"added": "YQ=="}}'
-    )
-    site.install(
-        site.release("2", resource("Secret", "stir", stringData={"new.key": "c", "both": "b"}))
-    )
+    old = site.install(site.release("1", resource("Secret", "stir", stringData={"old.key": "a", "both": "b"})))
+    site.kubectl("patch secret stir --field-manager=operator --patch", '{"data": {"added": "YQ=="}}')
+    site.install(site.release("2", resource("Secret", "stir", stringData={"new.key": "c", "both": "b"})))
     assert sorted(site.get("secret stir")["data"]) == ["added", "both", "new.key"]
     site.updater.do("rollback", target=old)
     assert sorted(site.get("secret stir")["data"]) == ["added", "both", "old.key"]
@@ -117,11 +104,7 @@ def test_autoscaling_and_role_aggregation_are_not_drift(site: Site) -> None:
     assert site.get(f"clusterrole {site.name}")["rules"]
     site.wait_for_health()
     site.kubectl("set image deployment/sbc sbc=sbc:2 --field-manager=dashboard")
-    wait_until(
-        lambda: site.updater.measure().damage == "Deployment sbc was changed",
-        "drift is reported",
-        WITHIN_S,
-    )
+    wait_until(lambda: site.updater.measure().damage == "Deployment sbc was changed", "drift is reported", WITHIN_S)
 
 
 def test_starter_chart_of_helm_is_healthy_without_drift(site: Site) -> None:

@@ -15,15 +15,7 @@ from souverix.node.updates.states import UpdateState
 from tests.process.secret_search import files_with
 from tests.processes import ProcessStarter, free_port
 from tests.release.helm.cluster import Cluster, write_kubeconfig
-from tests.unit.node.updaters.calling import (
-    DONE,
-    NOT_NOW,
-    REFUSED,
-    UPDATERS,
-    Target,
-    Updater,
-    write_config,
-)
+from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
 from tests.unit.node.updaters.updating_process import Application
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
@@ -104,10 +96,7 @@ class Shop:
 
     def wait_for_pods(self, total: int, ready: int, updated: int) -> None:
         def has_pods() -> bool:
-            status, fields = (
-                self.web["status"],
-                ("replicas", "availableReplicas", "updatedReplicas"),
-            )
+            status, fields = (self.web["status"], ("replicas", "availableReplicas", "updatedReplicas"))
             return [status.get(field, 0) for field in fields] == [total, ready, updated]
 
         wait_until(has_pods, "the Deployment has counted its pods", 60)
@@ -155,10 +144,7 @@ def test_killed_update_resumes_and_rolls_back_to_the_correct_revision(
         target = shop.release(version, hangs=version)
         shop.updater.do("stage", target=target)
         shop.updater.kill(
-            start_process,
-            "apply",
-            target,
-            when=lambda: f"hook-{version}" in shop.run("kubectl get pods"),
+            start_process, "apply", target, when=lambda: f"hook-{version}" in shop.run("kubectl get pods")
         )
         return shop.updater.measure().damage
 
@@ -211,9 +197,7 @@ def test_manual_changes_are_detected_and_corrected(shop: Shop) -> None:
     ],
     ids=str,
 )
-def test_value_not_allowed_by_the_release_is_rejected(
-    shop: Shop, values: dict[str, object]
-) -> None:
+def test_value_not_allowed_by_the_release_is_rejected(shop: Shop, values: dict[str, object]) -> None:
     code, output = shop.updater.call("stage", shop.release("1", **values))
     assert (code, "allowed-values" in output, "hunter2" in output) == (REFUSED, True, False)
 

@@ -26,9 +26,7 @@ def test_existing_namespace_keeps_its_labels(site: Site) -> None:
 
 
 def test_chart_can_contain_its_own_namespace(site: Site) -> None:
-    site.install(
-        site.release("1", resource("Namespace", site.name), resource("ConfigMap", "routes"))
-    )
+    site.install(site.release("1", resource("Namespace", site.name), resource("ConfigMap", "routes")))
     site.wait_for_health()
 
 
@@ -36,19 +34,13 @@ def test_administrator_of_one_namespace_can_install(site: Site) -> None:
     """`--create-namespace` patches even an existing Namespace, which the `admin` role does not allow."""
     site.kubectl(f"create namespace {site.name}")
     site.kubectl(f"create rolebinding tenant --clusterrole=admin --user={TENANT}")
-    wait_until(
-        lambda: "secrets" in site.kubectl(f"auth can-i --list --as={TENANT}"),
-        "the role is effective",
-        WITHIN_S,
-    )
+    wait_until(lambda: "secrets" in site.kubectl(f"auth can-i --list --as={TENANT}"), "the role is effective", WITHIN_S)
     kubeconfig = write_kubeconfig(site.directory / "tenant", str(site.cluster.api.base_url), TENANT)
     site.updater.environment["KUBECONFIG"] = str(kubeconfig)
     rbac, crd = "rbac.authorization.k8s.io/v1", trunk_crd(site.group, "peer")
     # For this user, the server rejects a dry run of the binding until the role exists.
     binding = resource("RoleBinding", "binding", rbac, roleRef={"kind": "Role", "name": "reader"})
-    release = site.release(
-        "1", workload("StatefulSet", "sbc:1"), resource("Role", "reader", rbac), binding, crd=crd
-    )
+    release = site.release("1", workload("StatefulSet", "sbc:1"), resource("Role", "reader", rbac), binding, crd=crd)
     assert "must be installed by a cluster administrator" in site.rejection(release)
 
     site.install_other_release(site.release("1", crd=crd))
@@ -60,9 +52,7 @@ def test_administrator_of_one_namespace_can_install(site: Site) -> None:
 def test_crd_of_another_release_is_neither_downgraded_nor_upgraded(site: Site) -> None:
     """A first installation overwrites existing CRDs, so the objects of other releases lose fields."""
     carrier = trunk(site.group, peer="a", codec="opus")
-    site.install_other_release(
-        site.release("2", carrier, crd=trunk_crd(site.group, "peer", "codec"))
-    )
+    site.install_other_release(site.release("2", carrier, crd=trunk_crd(site.group, "peer", "codec")))
     site.install(site.release("1", crd=trunk_crd(site.group, "peer")))
     assert "does not own it" in site.wait_for_health().values["warning"]
     newer = site.release("3", crd=trunk_crd(site.group, "peer", "codec", "port"))
@@ -73,14 +63,8 @@ def test_crd_of_another_release_is_neither_downgraded_nor_upgraded(site: Site) -
 
 def test_own_crd_is_upgraded_and_repaired_but_not_rolled_back(site: Site) -> None:
     """`helm upgrade` ignores changes in `crds/`."""
-    old = site.install(
-        site.release("1", trunk(site.group, peer="a"), crd=trunk_crd(site.group, "peer"))
-    )
-    site.install(
-        site.release(
-            "2", trunk(site.group, codec="opus"), crd=trunk_crd(site.group, "peer", "codec")
-        )
-    )
+    old = site.install(site.release("1", trunk(site.group, peer="a"), crd=trunk_crd(site.group, "peer")))
+    site.install(site.release("2", trunk(site.group, codec="opus"), crd=trunk_crd(site.group, "peer", "codec")))
     assert site.get(f"trunks.{site.group} carrier")["spec"] == {"codec": "opus"}
     assert site.wait_for_health().values == {"warning": "none"}
     site.updater.do("rollback", target=old)

@@ -31,9 +31,7 @@ def test_stuck_pod_of_a_stateful_set_is_replaced(site: Site, is_rollback: bool) 
 
 def test_rollback_to_the_recreate_strategy(site: Site) -> None:
     """Server-side apply keeps the defaulted `rollingUpdate`, which the server rejects together with `Recreate`."""
-    old = site.install(
-        site.release("1", workload("Deployment", "sbc:1", strategy={"type": "Recreate"}))
-    )
+    old = site.install(site.release("1", workload("Deployment", "sbc:1", strategy={"type": "Recreate"})))
     site.install(site.release("2", workload("Deployment", "sbc:broken")))
     site.updater.do("rollback", target=old)
     site.wait_for_health()
@@ -57,9 +55,7 @@ def test_rollback_that_fails_for_one_object_still_replaces_a_stuck_pod(site: Sit
     routes = resource("ConfigMap", "routes")
     old = site.install(site.release("1", routes, workload("StatefulSet", "sbc:1")))
     site.wait_for_images("sbc:1", "sbc:1")
-    site.install(
-        site.release("2", routes | {"immutable": True}, workload("StatefulSet", "sbc:broken"))
-    )
+    site.install(site.release("2", routes | {"immutable": True}, workload("StatefulSet", "sbc:broken")))
     site.wait_for_images("sbc:1", "sbc:broken")
     code, output = site.updater.call("rollback", old)
     assert code == 1

@@ -37,19 +37,14 @@ def test_invalid_objects_are_rejected_before_anything_changes(site: Site) -> Non
 
 def test_first_installation_is_checked_without_creating_its_namespace_or_crd(site: Site) -> None:
     invalid = workload("Deployment", "sbc:1", replicas=-1)
-    release = site.release(
-        "1", trunk(site.group, peer="a"), invalid, crd=trunk_crd(site.group, "peer")
-    )
+    release = site.release("1", trunk(site.group, peer="a"), invalid, crd=trunk_crd(site.group, "peer"))
     assert "spec.replicas" in site.rejection(release)
     assert site.name not in site.kubectl("get namespaces,crds")
 
 
 def test_resource_of_a_new_crd_is_checked_before_other_objects_are_created(site: Site) -> None:
     release = site.release(
-        "1",
-        resource("ConfigMap", "routes"),
-        trunk(site.group, peer=1),
-        crd=trunk_crd(site.group, "peer"),
+        "1", resource("ConfigMap", "routes"), trunk(site.group, peer=1), crd=trunk_crd(site.group, "peer")
     )
     site.updater.do("stage", target=release)
     assert "spec.peer" in site.rejection(release, "apply")
@@ -69,9 +64,7 @@ def test_jobs_that_are_created_anew_may_change_immutable_fields(site: Site) -> N
 
 def test_manual_edit_that_conflicts_with_the_chart_does_not_block_its_repair(site: Site) -> None:
     release = site.install(
-        site.release(
-            "1", workload("Deployment", "sbc:1", {"env": [{"name": "MODE", "value": "soft"}]})
-        )
+        site.release("1", workload("Deployment", "sbc:1", {"env": [{"name": "MODE", "value": "soft"}]}))
     )
     site.kubectl("create configmap manual --from-literal=MODE=strict")
     site.kubectl("set env deployment/sbc --from=configmap/manual")

@@ -53,11 +53,7 @@ def operator(tmp_path: Path) -> Iterator[Machine]:
         shutil.copy(package, built)
     with remote_hosts(tmp_path, CONTROLLERS | NODES, *INSTALLED) as (_, machines):
         operator = machines[OPERATOR]
-        operator.run(
-            "sh",
-            "-c",
-            f"dpkg --install {built}/souverixctl_*.deb {built}/souverix-controller_*.deb",
-        )
+        operator.run("sh", "-c", f"dpkg --install {built}/souverixctl_*.deb {built}/souverix-controller_*.deb")
         yield operator
 
 
@@ -94,13 +90,9 @@ def test_region_is_deployed_on_empty_hosts_and_scaled_up(operator: Machine, tmp_
     (directory / "one.yml").write_text(inventory({"control-1": first}))
     run("ansible-playbook -i one.yml region.yml")
     run("souverixctl pki issue user admin --ca-dir fleet/region-a/ca --out admin")
-    run(
-        f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --version app=1"
-    )
+    run(f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --version app=1")
 
-    assert "control-1 stores the region's event log" in refusal(
-        "hosts.yml --limit control-2,control-3"
-    )
+    assert "control-1 stores the region's event log" in refusal("hosts.yml --limit control-2,control-3")
     grown = changes(run("ansible-playbook -i hosts.yml region.yml"))
     # The move of its log has given the first one the same settings already.
     assert grown["Configure the controller"] == {"control-2", "control-3"}

@@ -62,9 +62,7 @@ WAIT_S = 180.0
 class Fleet:
     """The hosts by their short names, and the operator's shell."""
 
-    def __init__(
-        self, network: Network, machines: dict[str, Machine], shell: OperatorShell, directory: Path
-    ) -> None:
+    def __init__(self, network: Network, machines: dict[str, Machine], shell: OperatorShell, directory: Path) -> None:
         self.network = network
         self.hosts = {name.partition(".")[0]: machine for name, machine in machines.items()}
         self.run, self.play = shell.run, shell.play
@@ -75,10 +73,7 @@ class Fleet:
         (self._directory / "domains").write_text(" ".join(domains))
         earlier = self.acknowledged()
         wait_until(
-            lambda: (
-                {d for node, d in self.acknowledged().items() if node not in earlier}
-                >= set(domains)
-            ),
+            lambda: {d for node, d in self.acknowledged().items() if node not in earlier} >= set(domains),
             f"a write in each of {domains}",
             timeout_s=WAIT_S,
         )

@@ -70,9 +70,7 @@ def redis(host: Machine, commands: str) -> str:
     return host.call("bash", "-c", script, commands).stdout
 
 
-def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
-    hosts: Hosts, tmp_path: Path
-) -> None:
+def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(hosts: Hosts, tmp_path: Path) -> None:
     def play(step: int) -> None:
         for name, steps in STEPS.items():
             shell.run(f"cd /examples/{name}\n{steps[step]}")
@@ -81,9 +79,7 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
         wait_until(lambda: all(map(holds, nodes)), what, timeout_s=120)
 
     def shows(text: str) -> Callable[[str], bool]:
-        return lambda node: (
-            text in hosts[OPERATOR].run("souverixctl", "describe", "node", node, "-o", "json")
-        )
+        return lambda node: text in hosts[OPERATOR].run("souverixctl", "describe", "node", node, "-o", "json")
 
     def serves(node: str) -> bool:
         limit = redis(hosts[node], "AUTH change-me\nCONFIG GET maxmemory")
@@ -91,10 +87,7 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
         return str(MEMORY_BYTES[SITES[node]]) in limit and pages == ["the shop", "the docs"]
 
     def is_cleared(node: str) -> bool:
-        return (
-            hosts[node].call("sh", "-c", "echo /srv/souverix/*/*").stdout
-            == "/srv/souverix/redis/data\n"
-        )
+        return hosts[node].call("sh", "-c", "echo /srv/souverix/*/*").stdout == "/srv/souverix/redis/data\n"
 
     with OperatorShell(hosts[OPERATOR], tmp_path / OPERATOR) as shell:
         shell.run(START)
@@ -112,23 +105,16 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
         await_all(shows("DRIFT_STATE_IN_SPEC"), "no drift", late)
         assert "NOAUTH" in redis(hosts[late], "PING")
 
-        one, main_process = (
-            hosts[first[0]],
-            ("systemctl", "show", "--property=MainPID", "example-nginx"),
-        )
+        one, main_process = (hosts[first[0]], ("systemctl", "show", "--property=MainPID", "example-nginx"))
         before = one.run(*main_process)
         shell.run("sed -i s/8080/99999/ nginx.yaml; souverixctl apply -f nginx.yaml --yes")
         await_all(shows("invalid port"), "what nginx says", first[0])
         assert serves(first[0])
-        shell.run(
-            "sed -i 's/99999/8080/; s/the shop/closed/' nginx.yaml; souverixctl apply -f nginx.yaml --yes"
-        )
+        shell.run("sed -i 's/99999/8080/; s/the shop/closed/' nginx.yaml; souverixctl apply -f nginx.yaml --yes")
         wait_until(lambda: page(one, "shop.example") == "closed", "the changed host")
         assert one.run(*main_process) == before
 
-        shell.run(
-            "cd ../redis; sed -i s/128mb/lots/ redis.yaml; souverixctl apply -f redis.yaml --yes"
-        )
+        shell.run("cd ../redis; sed -i s/128mb/lots/ redis.yaml; souverixctl apply -f redis.yaml --yes")
         await_all(shows("must be a memory value"), "what Redis says", first[0])
         assert "NOAUTH" in redis(one, "PING")
 
@@ -139,9 +125,7 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
         assert one.run("ls", "/srv/souverix/redis/data")
 
 
-def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
-    tmp_path: Path,
-) -> None:
+def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(tmp_path: Path) -> None:
     """With Debian's Kamailio 5.6.3, `kamailio -c` accepts an address that the host lacks, and the daemon then exits."""
     pack, deploy, misconfigure, undo, remove = commands_on("../deploy/examples/kamailio/README.md")
     node, address, password = "edge-7", "192.0.2.7", 'pa$word"1'
@@ -151,14 +135,7 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
         """Returns the SIP exchange, or an empty string if the registration fails."""
         result = machines[OPERATOR].call(
             *("timeout", "5", "sipsak", "-vvv", "--usrloc-mode", "--expires", "9999"),
-            *(
-                "--sip-uri",
-                f"sip:alice@{address}",
-                "--auth-username",
-                "alice",
-                "--password",
-                password,
-            ),
+            *("--sip-uri", f"sip:alice@{address}", "--auth-username", "alice", "--password", password),
         )
         return "" if result.returncode else result.stdout
 
@@ -224,8 +201,7 @@ def test_a_kamailio_pair_stays_in_service_during_overlapping_changes(tmp_path: P
         """Returns whether both servers register a subscriber for the given time."""
         sipsak = "timeout 5 sipsak -vvv --usrloc-mode --expires 9999 --auth-username alice --password change-me"
         results = (
-            machines[OPERATOR].call(*sipsak.split(), "--sip-uri", f"sip:alice@{address}")
-            for address in pair.values()
+            machines[OPERATOR].call(*sipsak.split(), "--sip-uri", f"sip:alice@{address}") for address in pair.values()
         )
         return all(f";expires={expires_s}" in result.stdout for result in results)
 
@@ -240,10 +216,7 @@ def test_a_kamailio_pair_stays_in_service_during_overlapping_changes(tmp_path: P
         shell.run(f"cd /examples/kamailio\n{deploy}")
         # Members that are still verifying their installation count as unavailable, and so are free to change.
         wait_until(
-            lambda: all(
-                "UPDATE_STATE_SUCCEEDED" in ctl("describe", "node", node, "-o", "json")
-                for node in pair
-            ),
+            lambda: all("UPDATE_STATE_SUCCEEDED" in ctl("describe", "node", node, "-o", "json") for node in pair),
             "both servers are installed",
             timeout_s=180,
         )
@@ -267,9 +240,7 @@ souverixctl create job zone-1/restart --action 'restart kamailio' --soak-time 5s
 souverixctl set policy zone-1/kamailio --version kamailio=2.0 --soak-time 5s --on-failure abort --yes
 """)
         wait_until(
-            lambda: "ABORTED" in ctl("get", "rollout", "zone-1/kamailio"),
-            "the bad release is aborted",
-            timeout_s=400,
+            lambda: "ABORTED" in ctl("get", "rollout", "zone-1/kamailio"), "the bad release is aborted", timeout_s=400
         )
         wait_until(
             lambda: "COMPLETED" in ctl("get", "job", "zone-1/restart"),

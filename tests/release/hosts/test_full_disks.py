@@ -101,9 +101,7 @@ def tells_of_the_disk(client: Clients) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("federation", "refusal"),
-    [("sqlite", "full"), ("sqlite", "failing"), ("embedded", "full")],
-    indirect=True,
+    ("federation", "refusal"), [("sqlite", "full"), ("sqlite", "failing"), ("embedded", "full")], indirect=True
 )
 def test_unwritable_disk_fails_only_writes(federation: LocalFederation, refusal: Refusal) -> None:
     federation.start_all()
@@ -170,9 +168,7 @@ def test_controller_started_on_a_read_only_file_system_serves_reads(
 
 
 @pytest.mark.parametrize("federation", ["sqlite", "embedded"], indirect=True)
-def test_controller_without_a_log_reports_the_full_disk(
-    federation: LocalFederation, disk: SmallDisk
-) -> None:
+def test_controller_without_a_log_reports_the_full_disk(federation: LocalFederation, disk: SmallDisk) -> None:
     disk.fill()
     controller = federation.start_controller(DOMAIN)
     assert controller.process.wait(DEADLINE_S) == 75
@@ -198,17 +194,14 @@ def ping(client: Clients, node: str) -> None:
     """Sends a node a command, and waits until it succeeded."""
     command = client.stub.IssueCommand(
         command_pb2.IssueCommandRequest(
-            targets=command_pb2.Targets(nodes=[node]),
-            action=command_pb2.Action(ping=command_pb2.Ping()),
+            targets=command_pb2.Targets(nodes=[node]), action=command_pb2.Action(ping=command_pb2.Ping())
         ),
         timeout=DEADLINE_S,
         metadata=PRINCIPAL,
     ).command
 
     def succeeded() -> bool:
-        return [d.state for d in client.deliveries(command.name)] == [
-            command_pb2.DELIVERY_STATE_SUCCEEDED
-        ]
+        return [d.state for d in client.deliveries(command.name)] == [command_pb2.DELIVERY_STATE_SUCCEEDED]
 
     wait_until(succeeded, "the answer of the node")
 
@@ -240,9 +233,7 @@ def test_node_with_a_full_disk_sends_reports_and_accepts_commands(
             agent = federation.start_agent(DOMAIN, "edge-7", *OFTEN)
 
 
-def test_agent_started_on_a_full_disk_waits_for_free_space(
-    federation: LocalFederation, node_disk: SmallDisk
-) -> None:
+def test_agent_started_on_a_full_disk_waits_for_free_space(federation: LocalFederation, node_disk: SmallDisk) -> None:
     federation.start_all()
     node_disk.fill()
     agent = federation.start_agent(DOMAIN, "edge-7")
@@ -264,9 +255,7 @@ def use_and_die(path: Path, writes: int, size_bytes: int = 3000) -> None:
 
 
 @pytest.mark.parametrize("writes", [1, 2, 3, 5])
-def test_a_start_on_a_full_disk_does_not_use_up_the_reserved_space(
-    node_disk: SmallDisk, writes: int
-) -> None:
+def test_a_start_on_a_full_disk_does_not_use_up_the_reserved_space(node_disk: SmallDisk, writes: int) -> None:
     use_and_die(node_disk.path, writes)
     node_disk.fill()
     with closing(StateDir.open(node_disk.path)) as directory:

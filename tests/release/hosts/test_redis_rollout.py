@@ -134,10 +134,7 @@ class Fleet:
         ).stdout.split()  # fmt: skip
 
     def process_ids(self) -> list[str]:
-        return [
-            (self.federation.directory / node / "redis/redis.pid").read_text()
-            for node in self.nodes
-        ]
+        return [(self.federation.directory / node / "redis/redis.pid").read_text() for node in self.nodes]
 
 
 @pytest.fixture

@@ -137,9 +137,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
         yield running
 
 
-def test_souverix_updates_itself_and_rolls_back(
-    federation: LocalFederation, tmp_path: Path
-) -> None:
+def test_souverix_updates_itself_and_rolls_back(federation: LocalFederation, tmp_path: Path) -> None:
     host = Host(federation, tmp_path / "host")
     ctl = Ctl.at(federation, TOP)
 
@@ -156,9 +154,7 @@ def test_souverix_updates_itself_and_rolls_back(
 
     def updates() -> set[tuple[str, str, str]]:
         """The updates in the node's history: component, version and state."""
-        events = ctl("get", "history", NODE, "--type", "events", "-o", "json").json.get(
-            "events", []
-        )
+        events = ctl("get", "history", NODE, "--type", "events", "-o", "json").json.get("events", [])
         told = [each["record"]["document"] for each in events]
         return {
             tuple(each["values"][name] for name in ("component", "version", "state"))
@@ -167,9 +163,7 @@ def test_souverix_updates_itself_and_rolls_back(
         }
 
     def components() -> list[dict[str, str]]:
-        return list(
-            ctl("get", "node", NODE, "-o", "json").json["node"]["actualState"]["components"]
-        )
+        return list(ctl("get", "node", NODE, "-o", "json").json["node"]["actualState"]["components"])
 
     def versions() -> dict[str, str]:
         return {each["name"]: each["version"] for each in components()}

@@ -25,9 +25,7 @@ def _require_kafka() -> None:
 
 
 @pytest.fixture(scope="package")
-def cluster(
-    tmp_path_factory: pytest.TempPathFactory, certificate_tree: CertificateTree
-) -> Iterator[KafkaCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, certificate_tree: CertificateTree) -> Iterator[KafkaCluster]:
     """A broker with every kind of listener. ACLs apply only to the SASL user `restricted`."""
     files = certificate_tree.controller("global")
     security = "org.apache.kafka.common.security"

@@ -53,9 +53,7 @@ class RunningExporter:
     def wait_for_snapshots(self) -> None:
         """Waits until all five public topics are complete."""
         self.process.wait_until(
-            lambda: len(self.read_metric("lag_seconds")) == 5,
-            "a lag for each topic",
-            within_s=RECOVERY_TIMEOUT_S,
+            lambda: len(self.read_metric("lag_seconds")) == 5, "a lag for each topic", within_s=RECOVERY_TIMEOUT_S
         )
 
 
@@ -68,9 +66,7 @@ class Exporters:
     prefix: str
     start_process: ProcessStarter
 
-    def start(
-        self, domain: str, data_format: str = "protobuf", verb: str = "run"
-    ) -> RunningExporter:
+    def start(self, domain: str, data_format: str = "protobuf", verb: str = "run") -> RunningExporter:
         """Starts an instance that prefers the domain's current leader."""
         federation, port = self.federation, free_port()
         leader = federation.address(domain, federation.wait_for_leader(domain))

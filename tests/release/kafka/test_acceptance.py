@@ -69,9 +69,7 @@ def write_round(client: Client, region: str, number: int) -> None:
     """Creates a node and a policy, and either updates or deletes those of the previous round."""
     current, previous = f"{region}-load{number}", f"{region}-load{number - 1}"
     client.call(node_pb2.CreateNodeRequest(domain=region, node_id=current))
-    client.call(
-        policy_pb2.CreatePolicyRequest(domain=region, policy_id=current, spec={"tags": [current]})
-    )
+    client.call(policy_pb2.CreatePolicyRequest(domain=region, policy_id=current, spec={"tags": [current]}))
     if number % 4:
         client.call(node_pb2.DeleteNodeRequest(name=f"nodes/{previous}"))
         client.call(policy_pb2.DeletePolicyRequest(name=f"domains/{region}/policies/{previous}"))
@@ -115,14 +113,10 @@ def write_continuously(federation: LocalFederation) -> Iterator[Callable[[], Non
 def create_conflict(federation: LocalFederation) -> None:
     """Changes one policy at the west and at the root, each time while the other controller is down."""
     policy = f"{WEST}/contested"
-    Ctl.at(federation, WEST)(
-        "create", "policy", policy, "--node-tag=none", "--config=app:writer=none"
-    )
+    Ctl.at(federation, WEST)("create", "policy", policy, "--node-tag=none", "--config=app:writer=none")
     master = federation.plan(ROOT).controller
     with federation.client(ROOT) as root, federation.client(WEST) as west:
-        root.call(
-            domain_pb2.TransferAuthorityRequest(domain=WEST, to_controller=master, reason="test")
-        )
+        root.call(domain_pb2.TransferAuthorityRequest(domain=WEST, to_controller=master, reason="test"))
 
         @eventually
         def _() -> None:
@@ -144,9 +138,7 @@ def read_topic(cluster: KafkaCluster, topic: str) -> Iterator[tuple[str, Any]]:
     for record in consume(cluster, f"souverix.{topic}"):
         headers, message = dict(record.headers()), None
         if record.value() is not None:
-            descriptor = descriptor_pool.Default().FindMessageTypeByName(
-                headers["ce_type"].decode()
-            )
+            descriptor = descriptor_pool.Default().FindMessageTypeByName(headers["ce_type"].decode())
             message = message_factory.GetMessageClass(descriptor)()
             if headers["content-type"] == b"application/json":
                 json_format.Parse(record.value(), message)
@@ -155,9 +147,7 @@ def read_topic(cluster: KafkaCluster, topic: str) -> Iterator[tuple[str, Any]]:
         yield record.key().decode(), message
 
 
-def list_regions(
-    federation: LocalFederation, request: Any, field: str
-) -> Iterator[tuple[str, Any]]:
+def list_regions(federation: LocalFederation, request: Any, field: str) -> Iterator[tuple[str, Any]]:
     """Yields each item that a region's API lists, after the prefix of that region's keys."""
     for region in REGIONS:
         request.domain, request.include_subtree = region, True
@@ -186,8 +176,7 @@ def check_audit_topic(exporters: Exporters) -> None:
     """Asserts that the topic contains each audit entry once, in its stream's order, and nothing else."""
     entries = list_regions(exporters.federation, audit_pb2.ListAuditEntriesRequest(), "entries")
     listed = [
-        (f"{source}/audit/{entry.domain}/{entry.controller}/{entry.incarnation}", entry)
-        for source, entry in entries
+        (f"{source}/audit/{entry.domain}/{entry.controller}/{entry.incarnation}", entry) for source, entry in entries
     ]
     assert len(listed) > 100
     listed.sort(key=lambda record: (record[0], record[1].sequence))
@@ -220,13 +209,7 @@ def test_topics_match_the_api_after_crashes(
         wait_until(lambda: east.read_metric("records_total"), "a commit", RECOVERY_TIMEOUT_S)
 
         Ctl.at(federation, EAST)(
-            "create",
-            "policy",
-            f"{EAST}/app",
-            "--node-tag=live",
-            "--config=app:port=5060",
-            "--soak-time=1s",
-            "--yes",
+            "create", "policy", f"{EAST}/app", "--node-tag=live", "--config=app:port=5060", "--soak-time=1s", "--yes"
         )
         federation.processes[f"{EAST}/r{federation.wait_for_leader(EAST)}"].kill()
         wait_for_writes()
@@ -237,9 +220,7 @@ def test_topics_match_the_api_after_crashes(
         check_state_topic(exporters, "policies", policy_pb2.ListPoliciesRequest())
         check_state_topic(exporters, "rollouts", rollout_pb2.ListRolloutsRequest())
         check_audit_topic(exporters)
-        nodes = check_state_topic(
-            exporters, "nodes", node_pb2.ListNodesRequest(view="NODE_VIEW_FULL")
-        )
+        nodes = check_state_topic(exporters, "nodes", node_pb2.ListNodesRequest(view="NODE_VIEW_FULL"))
         assert nodes[f"{TRUST_DOMAIN}/{EAST}/nodes/mover"] is None
         assert nodes.get(f"{TRUST_DOMAIN}/{WEST}/nodes/mover") is not None
         assert any(node and node.actual_state.components for node in nodes.values())

@@ -46,9 +46,7 @@ def record(key: str, value: bytes = b"value") -> Record:
     return Record(Topic.NODES, key, value)
 
 
-def open_transaction(
-    cluster: KafkaCluster, topic: str, transactional_id: str, timeout_ms: int
-) -> Producer:
+def open_transaction(cluster: KafkaCluster, topic: str, transactional_id: str, timeout_ms: int) -> Producer:
     """Writes a record without committing it."""
     producer = Producer(
         {
@@ -168,9 +166,7 @@ async def test_unanswered_metadata_request_is_retried(
     assert await request == topics
 
 
-async def test_no_thread_outlives_a_connection_to_a_frozen_broker(
-    connect: Connect, cluster: KafkaCluster
-) -> None:
+async def test_no_thread_outlives_a_connection_to_a_frozen_broker(connect: Connect, cluster: KafkaCluster) -> None:
     """Python waits for these threads when it exits."""
     threads = set(threading.enumerate())
     connection = connect()
@@ -283,13 +279,7 @@ async def test_deleted_topic_is_recreated_by_the_exporter_and_not_by_the_broker(
     ],
 )
 async def test_misconfigured_topic_is_rejected(
-    connect: Connect,
-    admin: AdminClient,
-    prefix: str,
-    topic: str,
-    setting: str,
-    value: str,
-    advice: str,
+    connect: Connect, admin: AdminClient, prefix: str, topic: str, setting: str, value: str, advice: str
 ) -> None:
     await connect().start_writing()
     configure_topic(admin, f"{prefix}.{topic}", {setting: value})
@@ -298,9 +288,7 @@ async def test_misconfigured_topic_is_rejected(
         await connect().start_writing()
 
 
-async def test_cloudevents_sdk_reads_the_records(
-    connect: Connect, cluster: KafkaCluster, prefix: str
-) -> None:
+async def test_cloudevents_sdk_reads_the_records(connect: Connect, cluster: KafkaCluster, prefix: str) -> None:
     connection, node = connect(), Node(name="nodes/n1")
     await connection.start_writing()
     cases = [("json", node), ("protobuf", node), ("protobuf", None)]
@@ -308,8 +296,7 @@ async def test_cloudevents_sdk_reads_the_records(
 
     messages = wait_until(lambda: consume(cluster, f"{prefix}.nodes"), "the records")
     events = as_json, as_protobuf, deletion = [
-        from_binary_event(KafkaMessage(dict(message.headers()), message.key(), message.value()))
-        for message in messages
+        from_binary_event(KafkaMessage(dict(message.headers()), message.key(), message.value())) for message in messages
     ]
 
     assert len({event.get_id() for event in events}) == 3

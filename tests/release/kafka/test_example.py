@@ -43,9 +43,7 @@ async def test_counts_add_up_across_consumers(
 ) -> None:
     connection = connect(partitions=PARTITIONS)
     await connection.start_writing()
-    await connection.commit(
-        encode_nodes("a", 30, "1.0", "protobuf") + encode_nodes("b", 20, "1.0", "json")
-    )
+    await connection.commit(encode_nodes("a", 30, "1.0", "protobuf") + encode_nodes("b", 20, "1.0", "json"))
     command = [sys.executable, str(EXAMPLE), cluster.bootstrap_servers, f"{prefix}.nodes"]
 
     first = start_process("consumer", command)

@@ -69,9 +69,7 @@ async def test_check_writes_nothing_and_reports_a_wrong_cleanup_policy(
     assert f"souverix-export: topic {prefix}.nodes has cleanup.policy=delete" in check.log()
 
 
-def test_check_reports_added_partitions(
-    exporters: Exporters, admin: AdminClient, prefix: str
-) -> None:
+def test_check_reports_added_partitions(exporters: Exporters, admin: AdminClient, prefix: str) -> None:
     exporter, topic = exporters.start(DOMAIN), f"{prefix}.nodes"
     exporter.wait_for_snapshots()
     check = exporters.start(DOMAIN, verb="check").process
@@ -117,9 +115,7 @@ def test_record_above_a_lowered_limit_is_replaced_and_reported(
 
 
 @pytest.mark.timeout(600)
-def test_kafka_outage_raises_the_lag_and_does_not_delay_sigterm(
-    exporters: Exporters, cluster: KafkaCluster
-) -> None:
+def test_kafka_outage_raises_the_lag_and_does_not_delay_sigterm(exporters: Exporters, cluster: KafkaCluster) -> None:
     survivor = exporters.start(DOMAIN)
     committing = replace(exporters, prefix=f"{exporters.prefix}-other").start(DOMAIN)
     survivor.wait_for_snapshots()

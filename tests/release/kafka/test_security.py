@@ -74,28 +74,20 @@ async def test_tls(connect: Connect, ca: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.CONTROLLER, Kind.USER])
-async def test_mtls(
-    connect: Connect, ca: str, certificate_tree: CertificateTree, kind: Kind
-) -> None:
+async def test_mtls(connect: Connect, ca: str, certificate_tree: CertificateTree, kind: Kind) -> None:
     """The broker also shows that Java accepts a child domain's chain, whose CAs have name constraints."""
     files = certificate_tree.leaf("edge-zone-a1", kind, "client")
-    await write_and_read(
-        connect("MTLS", ca=ca, certificate=str(files.certificate), key=str(files.key))
-    )
+    await write_and_read(connect("MTLS", ca=ca, certificate=str(files.certificate), key=str(files.key)))
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-async def test_sasl(
-    connect: Connect, admin: AdminClient, ca: str, password_file: Path, mechanism: str
-) -> None:
+async def test_sasl(connect: Connect, admin: AdminClient, ca: str, password_file: Path, mechanism: str) -> None:
     if mechanism != "PLAIN":
         hashing = ScramCredentialInfo(ScramMechanism[mechanism.replace("-", "_")], 4096)
         user = UserScramCredentialUpsertion("admin", hashing, PASSWORD.encode())
         wait_for_results(admin.alter_user_scram_credentials([user]))
 
-    await write_and_read(
-        connect("SASL", ca=ca, sasl=SaslSection(mechanism, "admin", password_file))
-    )
+    await write_and_read(connect("SASL", ca=ca, sasl=SaslSection(mechanism, "admin", password_file)))
 
 
 async def test_wrong_password(connect: Connect, ca: str, tmp_path: Path) -> None:
@@ -115,9 +107,7 @@ async def test_wrong_ca(connect: Connect, tmp_path: Path) -> None:
 
 
 async def test_missing_ca_file(connect: Connect) -> None:
-    await expect_failure(
-        connect("TLS", ca="/missing.pem"), r"kafka\.ca: No such file.*missing\.pem"
-    )
+    await expect_failure(connect("TLS", ca="/missing.pem"), r"kafka\.ca: No such file.*missing\.pem")
 
 
 async def test_invalid_ca_file(connect: Connect, password_file: Path) -> None:
@@ -146,16 +136,9 @@ async def test_documented_acls_are_sufficient(
 
 
 # A short read can finish before the consumer reports that the group ACL is missing.
-@pytest.mark.parametrize(
-    "missing", [acl for acl in DOCUMENTED_ACLS if acl[0] != "group"], ids="-".join
-)
+@pytest.mark.parametrize("missing", [acl for acl in DOCUMENTED_ACLS if acl[0] != "group"], ids="-".join)
 async def test_missing_acl_is_reported(
-    connect: Connect,
-    admin: AdminClient,
-    prefix: str,
-    ca: str,
-    password_file: Path,
-    missing: tuple[str, str],
+    connect: Connect, admin: AdminClient, prefix: str, ca: str, password_file: Path, missing: tuple[str, str]
 ) -> None:
     grant(admin, prefix, [acl for acl in DOCUMENTED_ACLS if acl != missing])
     sasl = SaslSection("PLAIN", "restricted", password_file)

@@ -48,9 +48,7 @@ def consume(cluster: KafkaCluster, topic: str, isolation: str = "read_committed"
     }
     records = []
     with closing(Consumer(config)) as consumer:
-        unread: set[int | None] = {
-            *consumer.list_topics(topic, DEADLINE_S).topics[topic].partitions
-        }
+        unread: set[int | None] = {*consumer.list_topics(topic, DEADLINE_S).topics[topic].partitions}
         consumer.assign([TopicPartition(topic, n, OFFSET_BEGINNING) for n in range(len(unread))])
         while unread:
             message = consumer.poll(DEADLINE_S)
@@ -70,10 +68,7 @@ def wait_for_results(futures: Mapping[Any, Future[Any]]) -> list[Any]:
 
 def configure_topic(admin: AdminClient, topic: str, config: Mapping[str, str]) -> None:
     """Changes a topic's settings, and waits until the broker reports them."""
-    entries = [
-        ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
-        for name, value in config.items()
-    ]
+    entries = [ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET) for name, value in config.items()]
     change = ConfigResource("topic", topic, incremental_configs=entries)
     wait_for_results(admin.incremental_alter_configs([change]))
 

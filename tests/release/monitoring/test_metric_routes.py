@@ -56,11 +56,7 @@ class Prometheus:
         }
         (directory / "config").write_text(json.dumps(config))
         self._address = f"127.0.0.1:{free_port()}"
-        flags = [
-            "--config.file=config",
-            "--storage.tsdb.path=data",
-            f"--web.listen-address={self._address}",
-        ]
+        flags = ["--config.file=config", "--storage.tsdb.path=data", f"--web.listen-address={self._address}"]
         process = start_process("prometheus", [find_program("prometheus"), *flags], cwd=directory)
         process.wait_for_log("Server is ready")
 
@@ -81,21 +77,14 @@ def _series(port: int) -> set[tuple[str, ...]]:
 
 
 def test_names_labels_and_dashboard_are_the_same_on_both_routes(
-    collector: Collector,
-    tmp_path: Path,
-    start_process: ProcessStarter,
-    request: pytest.FixtureRequest,
+    collector: Collector, tmp_path: Path, start_process: ProcessStarter, request: pytest.FixtureRequest
 ) -> None:
     port = free_port()
-    settings = TelemetrySettings(
-        collector.endpoint, prometheus_address=f"127.0.0.1:{port}", interval_s=1
-    )
+    settings = TelemetrySettings(collector.endpoint, prometheus_address=f"127.0.0.1:{port}", interval_s=1)
     telemetry = start(settings, "souverix-controller", {"service.instance.id": "c1/r1"})
     request.addfinalizer(telemetry.stop)
     record_all(telemetry, (*METRICS, *AGENT_METRICS, *RELAY_METRICS))
-    servers = [
-        Prometheus(start_process, tmp_path / str(p), [p]) for p in (port, collector.scrape_port)
-    ]
+    servers = [Prometheus(start_process, tmp_path / str(p), [p]) for p in (port, collector.scrape_port)]
     dashboard = re.sub(r"\$(domain|instance)", ".+", DASHBOARD.read_text())
     panels = list(queries_in(json.loads(dashboard.replace("$__rate_interval", "1m"))["panels"]))
     variables = re.findall(r"label_values\((\w+), (\w+)\)", dashboard)
@@ -124,17 +113,11 @@ def test_alerts_for_dead_replicas_fire_and_clear_on_both_routes(
         def _() -> None:
             for server in servers:
                 assert len(server.query("souverix:replica:info")) == reporting_replicas
-                firing = server.query(
-                    'ALERTS{alertstate="firing", souverix_controller="global-control"}'
-                )
+                firing = server.query('ALERTS{alertstate="firing", souverix_controller="global-control"}')
                 assert {each["alertname"] for each in firing} == set(alerts)
 
-    with LocalFederation(
-        tmp_path / "lab", [DomainPlan(ROOT, replicas=2)], lease_ttl_s=300
-    ) as federation:
-        federation.configure(
-            ROOT, f'[telemetry]\nendpoint = "{collector.endpoint}"\ninterval_s = 1'
-        )
+    with LocalFederation(tmp_path / "lab", [DomainPlan(ROOT, replicas=2)], lease_ttl_s=300) as federation:
+        federation.configure(ROOT, f'[telemetry]\nendpoint = "{collector.endpoint}"\ninterval_s = 1')
         federation.start_etcd(ROOT)
 
         def start_replica(replica: int) -> None:

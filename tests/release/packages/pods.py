@@ -68,9 +68,7 @@ class Pod:
     def execute(self, container_name: str, command: Sequence[str], stdin: bytes = b"") -> str:
         """Runs a command as `kubectl exec` does, and returns its standard output."""
         [container] = [each for each in self._spec["containers"] if each["name"] == container_name]
-        done = subprocess.run(
-            self._enter(container, command), input=stdin, capture_output=True, check=False
-        )
+        done = subprocess.run(self._enter(container, command), input=stdin, capture_output=True, check=False)
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout.decode()
 
@@ -92,13 +90,7 @@ class Pod:
         (volume / "..data").mkdir(exist_ok=True)
         for name, content in files.items():
             file = volume / "..data" / name
-            file.write_bytes(
-                re.sub(
-                    rb"0\.0\.0\.0:(\d+)",
-                    lambda port: self.addresses[int(port[1])].encode(),
-                    content,
-                )
-            )
+            file.write_bytes(re.sub(rb"0\.0\.0\.0:(\d+)", lambda port: self.addresses[int(port[1])].encode(), content))
             file.chmod(mode)
             (volume / name).unlink(missing_ok=True)
             (volume / name).symlink_to(file.relative_to(volume))
@@ -107,15 +99,10 @@ class Pod:
         """Returns the command line that runs `command`, or else the container's own command, in the container."""
         root, user = self.directory / "root", self._spec["securityContext"]
         command = command or [
-            word.replace("$(POD_NAME)", self.name)
-            for word in (*container["command"], *container.get("args", ()))
+            word.replace("$(POD_NAME)", self.name) for word in (*container["command"], *container.get("args", ()))
         ]
         mounts = [
-            (
-                self.directory / mount["name"],
-                mount["mountPath"],
-                "ro" if mount.get("readOnly") else "rw",
-            )
+            (self.directory / mount["name"], mount["mountPath"], "ro" if mount.get("readOnly") else "rw")
             for mount in container["volumeMounts"]
         ]
         mounts += [(Path(path), path, "ro") for path in IMAGE if Path(path).exists()]

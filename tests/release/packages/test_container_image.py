@@ -139,9 +139,7 @@ def test_exporter_loads_its_kafka_client_and_owns_its_directory(machine: Machine
 
 
 @pytest.mark.usefixtures("compose")  # it has made keys
-def test_chart_pod_serves_and_creates_backups_under_any_user_id(
-    machine: Machine, shared: Path
-) -> None:
+def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine, shared: Path) -> None:
     where = ("podman", "volume", "inspect", "--format={{.Mountpoint}}", "souverix_global-config")
     keys = machine.run(*where).strip()
     root_key = tomllib.loads(machine.run("cat", f"{keys}/global.toml"))["trust"]["root_public_key"]

@@ -36,9 +36,7 @@ def helm() -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(
-    tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path
-) -> Iterator[tuple[str, ...]]:
+def cluster(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterator[tuple[str, ...]]:
     """The options of helm for an API server. Tests share it, so each has releases of its own."""
     directory = tmp_path_factory.mktemp("cluster")
     starter = ProcessStarter(directory)
@@ -81,18 +79,13 @@ def test_console_keeps_its_pins_and_can_trust_another_ca(helm: Path, tmp_path: P
     file.write_text(made["ConfigMap", "x-console"]["data"][file.name])
     settings, pod = load_settings(file), made["Deployment", "x-console"]["spec"]["template"]["spec"]
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
-    mounts = {
-        Path(mount["mountPath"]): volumes[mount["name"]]
-        for mount in pod["containers"][0]["volumeMounts"]
-    }
+    mounts = {Path(mount["mountPath"]): volumes[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
     assert mounts[settings.controller.ca.parent]["secret"]["secretName"] == "own"
     claim = mounts[settings.state_dir]["persistentVolumeClaim"]["claimName"]
     assert ("PersistentVolumeClaim", claim) in made
 
 
-def test_global_values_apply_to_all_pods_and_component_values_to_their_own(
-    helm: Path, tmp_path: Path
-) -> None:
+def test_global_values_apply_to_all_pods_and_component_values_to_their_own(helm: Path, tmp_path: Path) -> None:
     values = {
         "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
         "annotations": {"team": "fleet"},
@@ -114,10 +107,7 @@ def test_global_values_apply_to_all_pods_and_component_values_to_their_own(
         is_etcd = workload["metadata"]["name"] == "x-etcd"
         pod = workload["spec"]["template"]
         assert workload["metadata"]["annotations"] == {"team": "fleet"}
-        assert {*pod["metadata"]["annotations"]} == {
-            "all",
-            "own" if is_etcd else "checksum/settings",
-        }
+        assert {*pod["metadata"]["annotations"]} == {"all", "own" if is_etcd else "checksum/settings"}
         assert [*pod["spec"]["affinity"]] == ["podAntiAffinity" if is_etcd else "nodeAffinity"]
         variables = [each["name"] for each in pod["spec"]["containers"][0]["env"]]
         assert variables == ["POD_NAME", "ALL", *["OWN"] * is_etcd]
@@ -142,17 +132,13 @@ def test_backup_webhook_and_metrics_settings_match_the_pod(helm: Path, tmp_path:
     assert container["envFrom"] == [{"secretRef": {"name": "region-a-s3"}}]
 
     (scraped,) = made["PodMonitor", "x-controller"]["spec"]["podMetricsEndpoints"]
-    (port,) = [
-        each["containerPort"] for each in container["ports"] if each["name"] == scraped["port"]
-    ]
+    (port,) = [each["containerPort"] for each in container["ports"] if each["name"] == scraped["port"]]
     assert config.telemetry.prometheus_address == f"0.0.0.0:{port}"
     rules = made["NetworkPolicy", "x-controller"]["spec"]["ingress"]
     assert [{"port": port}] in [rule["ports"] for rule in rules]
 
 
-def test_chart_installs_and_upgrades_preserve_the_etcd_certificates(
-    helm: Path, cluster: tuple[str, ...]
-) -> None:
+def test_chart_installs_and_upgrades_preserve_the_etcd_certificates(helm: Path, cluster: tuple[str, ...]) -> None:
     for example, path in EXAMPLES.items():
         notes = call(helm, "install", example, CHART, "--values", path, *cluster)
         assert f"rollout status statefulset/{example}-controller" in notes
@@ -166,9 +152,7 @@ def test_chart_installs_and_upgrades_preserve_the_etcd_certificates(
     assert "region-controller-2.toml" in after
 
 
-def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(
-    helm: Path, cluster: tuple[str, ...]
-) -> None:
+def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(helm: Path, cluster: tuple[str, ...]) -> None:
     chart = (str(CHART), f"--values={EXAMPLES['region']}", *cluster)
     shared = "--set=controller.sharedStorage.size=1Gi"
     call(helm, "install", "with", *chart, shared)
@@ -185,9 +169,7 @@ def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(
 
 def secrets_in(manifest: str) -> list[str]:
     return [
-        json.dumps(each["data"], sort_keys=True)
-        for each in yaml.safe_load_all(manifest)
-        if each["kind"] == "Secret"
+        json.dumps(each["data"], sort_keys=True) for each in yaml.safe_load_all(manifest) if each["kind"] == "Secret"
     ]
 
 

@@ -48,9 +48,7 @@ class Release:
         self._domain, self.directory, self._starter = domain, directory, starter
         self._processes: list[RunningProcess] = []
         self._etcd_port = free_port()
-        self.settings: dict[str, object] = {
-            "controller": {"id": f"{domain}-control", "domain": domain}
-        }
+        self.settings: dict[str, object] = {"controller": {"id": f"{domain}-control", "domain": domain}}
         self.pods = [
             Pod(name, directory / "volumes" / name, starter)
             for name in (f"{domain}-controller-{number}" for number in range(2))
@@ -109,9 +107,7 @@ class Release:
             f"--data-dir=../volumes/etcd --listen-client-urls={url} --advertise-client-urls={url} "
             f"--listen-peer-urls=http://127.0.0.1:{free_port()} --cert-file=tls.crt --key-file=tls.key"
         )
-        etcd = self._starter(
-            "etcd", [find_program("etcd"), *options.split()], cwd=self.directory / "etcd"
-        )
+        etcd = self._starter("etcd", [find_program("etcd"), *options.split()], cwd=self.directory / "etcd")
         etcd.wait_for_port(self._etcd_port)
         self._processes.append(etcd)
 
@@ -136,16 +132,7 @@ class Release:
                         pod.copy_out(container, Path(remote), self.directory / target)
                 case ["chmod", *words]:
                     subprocess.run(["chmod", *words], cwd=self.directory, check=True)
-                case [
-                    "kubectl",
-                    "exec",
-                    "--stdin",
-                    pod.name,
-                    "--container",
-                    container,
-                    "--",
-                    *words,
-                ]:
+                case ["kubectl", "exec", "--stdin", pod.name, "--container", container, "--", *words]:
                     stdin = (self.directory / input_file).read_bytes()
                     output += pod.execute(container, words, stdin)
                 case ["kubectl", "exec", pod.name, "--container", container, "--", *words]:
@@ -155,14 +142,9 @@ class Release:
         return output
 
 
-def create_region(
-    federation: LocalFederation, directory: Path, starter: ProcessStarter, *ca_options: str
-) -> Release:
+def create_region(federation: LocalFederation, directory: Path, starter: ProcessStarter, *ca_options: str) -> Release:
     ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=SERVER_NAMES[REGION])
-    release, parent_ca = (
-        Release(REGION, directory, starter, ctl),
-        federation.certificates.authority("global"),
-    )
+    release, parent_ca = (Release(REGION, directory, starter, ctl), federation.certificates.authority("global"))
     ctl("pki", "issue-ca", REGION, "--ca-dir", parent_ca, "--out", directory / "ca", *ca_options)
     parent = load_config(federation.config_path("global"))
     release.settings |= {
@@ -178,12 +160,7 @@ def create_region(
 def create_root(directory: Path, starter: ProcessStarter) -> Release:
     """Creates a root release and its offline keys by hand, as the guide does."""
     alice, offline, keys, ca = (directory / name for name in ("alice", "offline", "keys", "ca"))
-    ctl = Ctl(
-        "",
-        SOUVERIX_TLS=str(alice),
-        SOUVERIX_PRINCIPAL="",
-        SOUVERIX_SERVER_NAME=SERVER_NAMES["global"],
-    )
+    ctl = Ctl("", SOUVERIX_TLS=str(alice), SOUVERIX_PRINCIPAL="", SOUVERIX_SERVER_NAME=SERVER_NAMES["global"])
     release, root_key = Release("global", directory, starter, ctl), offline / "root-key.pem"
     (directory / "passphrase").write_text("a passphrase for the root CA")
     passphrase = f"--passphrase-file={directory}/passphrase"
@@ -226,9 +203,7 @@ def release(federation: LocalFederation, tmp_path: Path, start_process: ProcessS
 
 
 def write_policy(federation: LocalFederation, release: Release, name: str) -> None:
-    eventually(
-        lambda: release.ctl("create", "policy", f"{REGION}/{name}", f"--config=app:{name}=1")
-    )
+    eventually(lambda: release.ctl("create", "policy", f"{REGION}/{name}", f"--config=app:{name}=1"))
     eventually(lambda: Ctl.at(federation, "global")("get", "policy", f"{REGION}/{name}"))
 
 
@@ -236,9 +211,7 @@ def test_a_stolen_release_is_replaced_while_it_keeps_running(
     federation: LocalFederation, release: Release, tmp_path: Path, start_process: ProcessStarter
 ) -> None:
     root = Ctl.at(federation, "global")
-    replacement = create_region(
-        federation, tmp_path / "second", start_process, f"--generation={int(time.time())}"
-    )
+    replacement = create_region(federation, tmp_path / "second", start_process, f"--generation={int(time.time())}")
     [command] = read_commands("deploy/controllers.md#replace-a-registered-child")
     command = command.replace("PUBLIC_KEY", replacement.public_key)
     root(*shlex.split(command.replace("ca-region-a", f"{replacement.directory}/ca"))[1:])

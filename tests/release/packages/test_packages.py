@@ -19,13 +19,7 @@ from tests.processes import free_port
 from tests.remote_hosts import BUILT, built_packages
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-NAMES = (
-    "souverix-console",
-    "souverix-controller",
-    "souverix-export",
-    "souverix-node",
-    "souverixctl",
-)
+NAMES = ("souverix-console", "souverix-controller", "souverix-export", "souverix-node", "souverixctl")
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -198,9 +192,7 @@ def start_fleet(machine: Machine) -> None:
     machine.run("souverix-controller", "keygen", "--out", "/etc/souverix/root.pem")
     machine.run("souverix-controller", "keygen", "--out", "/etc/souverix/zone.pem")
     genesis = "--root-key root.pem --key zone.pem --controller zone-control --domain zone --out genesis.bin"
-    root = machine.run(
-        "sh", "-c", f"cd /etc/souverix && souverix-controller genesis {genesis}"
-    ).strip()
+    root = machine.run("sh", "-c", f"cd /etc/souverix && souverix-controller genesis {genesis}").strip()
     machine.run("chown", "souverix:", "/etc/souverix/zone.pem", "/etc/souverix/genesis.bin")
     machine.write("/etc/souverix/zone.toml", CONTROLLER.format(root=root, address=ADDRESS))
     machine.write("/etc/souverix/node.toml", AGENT)
@@ -213,9 +205,7 @@ def is_healthy(machine: Machine) -> bool:
 
 def source_id(machine: Machine) -> str:
     """The identity that the agent made for itself."""
-    status = machine.run(
-        "souverix-node", "status", "--json", "--state-dir", "/var/lib/souverix-node"
-    )
+    status = machine.run("souverix-node", "status", "--json", "--state-dir", "/var/lib/souverix-node")
     (node,) = json.loads(status)
     return str(node["source"])
 
@@ -238,18 +228,14 @@ def change_version(machine: Machine, packages: list[Path]) -> None:
 
     assert not {"0", *before} & {*processes(machine)}, "the services run the installed version"
     assert machine.run("sh", "-c", "sha256sum /etc/souverix/*.*") == settings
-    machine.run(
-        "souverix-controller", "health", "--config", "/etc/souverix/zone.toml", "--wait", "60"
-    )
+    machine.run("souverix-controller", "health", "--config", "/etc/souverix/zone.toml", "--wait", "60")
     wait_until(lambda: is_healthy(machine), "the agent has reached its controller again")
     assert source_id(machine) == identity
     assert "edge-7" in ctl(machine, "get", "nodes")
     assert written in ctl(machine, "get", "domain", "zone", "-o", "json")
 
 
-def test_packages_are_installed_upgraded_rolled_back_and_purged(
-    machine: Machine, shared: Path
-) -> None:
+def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine, shared: Path) -> None:
     older = [shared / f"old-{name}.deb" for name in NAMES]
     for name, target in zip(NAMES, older, strict=True):
         make_older(shared / f"{name}.deb", target)
@@ -279,9 +265,7 @@ def test_packages_are_installed_upgraded_rolled_back_and_purged(
 
 def dependencies(packages: list[Path]) -> set[str]:
     """The names of the packages of Debian that these depend on; of alternatives, the first."""
-    fields = [
-        subprocess.check_output(["dpkg-deb", "--field", each, "Depends"]) for each in packages
-    ]
+    fields = [subprocess.check_output(["dpkg-deb", "--field", each, "Depends"]) for each in packages]
     return {each.split()[0] for each in b",".join(fields).decode().split(",")} - {*NAMES}
 
 
@@ -342,12 +326,7 @@ def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared:
     programs = "/srv/arm64/opt/souverix/node/bin"
     emulated = ("qemu-aarch64", "-L", "/usr/aarch64-linux-gnu", f"{programs}/python")
     machine.write("/srv/arm64.toml", AGENT.replace("edge-7", "arm-1"))
-    agent = (
-        f"{programs}/souverix-node",
-        "run",
-        "--config=/srv/arm64.toml",
-        "--state-dir=/srv/state",
-    )
+    agent = (f"{programs}/souverix-node", "run", "--config=/srv/arm64.toml", "--state-dir=/srv/state")
     machine.run("systemd-run", "--unit=emulated", *emulated, *agent)
 
     def is_linked() -> bool:
@@ -373,9 +352,7 @@ def test_lintian_finds_nothing(shared: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
-    machine: Machine, shared: Path
-) -> None:
+def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(machine: Machine, shared: Path) -> None:
     for program in ("softhsm2-util", "swtpm_setup"):
         find_program(program)
     install(machine, [shared / f"{name}.deb" for name in NAMES])
@@ -392,9 +369,7 @@ def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
     assert machine.call("grep", "--recursive", secret, "/var/lib/souverix-node").returncode == 1
 
 
-def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(
-    machine: Machine, shared: Path
-) -> None:
+def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(machine: Machine, shared: Path) -> None:
     install(machine, [shared / "souverix-controller.deb", shared / "souverixctl.deb"])
     assert "No module named 'confluent_kafka'" in machine.call(*IMPORT_KAFKA_CLIENT).stdout
     install(machine, [shared / "souverix-export.deb"])
@@ -402,9 +377,7 @@ def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(
     machine.run("bash", "-c", ENROLL_EXPORTER, str(port), str(free_port()))
 
     with socket.create_server(("127.0.0.1", 0)) as broker:
-        settings = EXPORTER.format(
-            controller_port=port, broker_port=broker.getsockname()[1], metrics_port=free_port()
-        )
+        settings = EXPORTER.format(controller_port=port, broker_port=broker.getsockname()[1], metrics_port=free_port())
         machine.write("/etc/souverix/export.toml", settings)
         machine.run("systemctl", "start", "souverix-export")
         broker.settimeout(3 * DEADLINE_S)
@@ -416,9 +389,7 @@ def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(
             # A client's first request, ApiVersions, contains the name of its library.
             assert b"confluent-kafka-python" in connection.recv(1024)
 
-    pid = machine.run(
-        "systemctl", "show", "--property=MainPID", "--value", "souverix-export"
-    ).strip()
+    pid = machine.run("systemctl", "show", "--property=MainPID", "--value", "souverix-export").strip()
     user = machine.run("stat", "--format=%U", f"/proc/{pid}").strip()
     as_exporter = ("nsenter", "--mount", f"--target={pid}", "runuser", "-u", user, "--")
     search = "grep -rls 'PRIVATE KEY' /etc/souverix /var/lib/souverix*"

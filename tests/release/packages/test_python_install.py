@@ -39,22 +39,16 @@ def start_dev(start_process: ProcessStarter, programs: Path) -> str:
     return dev.log()
 
 
-def test_pip_installs_without_extras(
-    clone: Path, tmp_path: Path, start_process: ProcessStarter
-) -> None:
+def test_pip_installs_without_extras(clone: Path, tmp_path: Path, start_process: ProcessStarter) -> None:
     venv = tmp_path / "venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
-    subprocess.run(
-        [*run_uv.PIP, f"--python={venv}", "install", "--no-compile", "."], cwd=clone, check=True
-    )
+    subprocess.run([*run_uv.PIP, f"--python={venv}", "install", "--no-compile", "."], cwd=clone, check=True)
     shutil.rmtree(clone)
 
     assert "pip install '.[console]'" in start_dev(start_process, venv / "bin")
 
 
-def test_uv_installs_a_complete_console(
-    clone: Path, tmp_path: Path, start_process: ProcessStarter
-) -> None:
+def test_uv_installs_a_complete_console(clone: Path, tmp_path: Path, start_process: ProcessStarter) -> None:
     directories = {"UV_TOOL_DIR": str(tmp_path / "tools"), "UV_TOOL_BIN_DIR": str(tmp_path / "bin")}
     install = [sys.executable, run_uv.__file__, "tool", "install", f"--python={sys.executable}"]
     subprocess.run([*install, ".[console]"], cwd=clone, env=os.environ | directories, check=True)

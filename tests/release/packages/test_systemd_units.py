@@ -55,9 +55,7 @@ def writable_by(unit: Path) -> list[str]:
     return states + [path.removeprefix("-") for path in settings_of(unit, "ReadWritePaths")]
 
 
-def write_in_sandbox(
-    unit: Path, tree: Path, *directories: Path
-) -> subprocess.CompletedProcess[str]:
+def write_in_sandbox(unit: Path, tree: Path, *directories: Path) -> subprocess.CompletedProcess[str]:
     """Writes a file into directories of a machine, which `tree` stands for, from within the unit's sandbox."""
     writable = writable_by(unit)
     for path in (*writable, "/etc/souverix"):
@@ -74,9 +72,7 @@ def write_in_sandbox(
 def _namespaces() -> None:
     """Skips where the machine lets nobody make a mount namespace."""
     try:
-        made = subprocess.run(
-            ["unshare", "--map-root-user", "--mount", "true"], capture_output=True, check=False
-        )
+        made = subprocess.run(["unshare", "--map-root-user", "--mount", "true"], capture_output=True, check=False)
     except FileNotFoundError:
         pytest.skip("there is no unshare")
     if made.returncode:
@@ -87,21 +83,14 @@ def configured(tmp_path: Path) -> ControllerConfig:
     """The example of a zone with the certificates that it shows as comments."""
     text = (ROOT / "deploy" / "edge-zone.toml").read_text()
     file = tmp_path / "edge-zone.toml"
-    file.write_text(
-        re.sub(r"^# (?=\[(tls|ca)\]|directory|passphrase_file)", "", text, flags=re.MULTILINE)
-    )
+    file.write_text(re.sub(r"^# (?=\[(tls|ca)\]|directory|passphrase_file)", "", text, flags=re.MULTILINE))
     return load_config(file)
 
 
 def test_controller_unit_allows_the_required_writes(tmp_path: Path) -> None:
     config = configured(tmp_path)
     data_dir = config.controller.data_dir
-    written = [
-        data_dir,
-        data_dir / "keys",
-        config.blob_directory,
-        Path(config.log.archive_dir or data_dir / "archive"),
-    ]
+    written = [data_dir, data_dir / "keys", config.blob_directory, Path(config.log.archive_dir or data_dir / "archive")]
     ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)
     assert ran.returncode == 0, ran.stderr
 

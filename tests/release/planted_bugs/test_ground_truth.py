@@ -36,9 +36,7 @@ class PlantedBug(NamedTuple):
 
 
 def find_last_arrival_ms(state: FederationState, controller: str, *_: object) -> int:
-    streams = (
-        state.streams[stream] for stream in state.stream_directory.list_written_by(controller)
-    )
+    streams = (state.streams[stream] for stream in state.stream_directory.list_written_by(controller))
     return max((stream.index.commit_time_ms(stream.received) or 0 for stream in streams), default=0)
 
 
@@ -65,11 +63,7 @@ BUGS = {
         10,
     ),
     "grace-after-any-outage": PlantedBug(
-        {
-            "controller.nodelink.last_observation.LastObservation.read_age_s": mock.AsyncMock(
-                return_value=0.0
-            )
-        },
+        {"controller.nodelink.last_observation.LastObservation.read_age_s": mock.AsyncMock(return_value=0.0)},
         "LIVE|healthy|version",
         6,
     ),
@@ -79,30 +73,18 @@ BUGS = {
         3,
     ),
     "issued-counts-as-run": PlantedBug(
-        {
-            "controller.fleet.assignment.evidence.observe_command": mock.Mock(
-                return_value=StepObservation.DONE
-            )
-        },
+        {"controller.fleet.assignment.evidence.observe_command": mock.Mock(return_value=StepObservation.DONE)},
         "updated count|completed|step",
         1,
     ),
     "crossed-limit-is-held": PlantedBug(
-        {"controller.fleet.gauges.thresholds.NodeThresholds.is_crossed": lambda *_: False},
-        "limit",
-        0,
+        {"controller.fleet.gauges.thresholds.NodeThresholds.is_crossed": lambda *_: False}, "limit", 0
     ),
     "revoked-host-signs-bundles": PlantedBug(
-        {"controller.sync.bundle.authentication._check_trusted": lambda *_, **__: None},
-        "theft",
-        3,
-        run_theft_history,
+        {"controller.sync.bundle.authentication._check_trusted": lambda *_, **__: None}, "theft", 3, run_theft_history
     ),
     "stolen-ca-issues-users": PlantedBug(
-        {f"{AUTHENTICATOR}._reject_downstream_user": lambda *_: None},
-        "theft",
-        3,
-        run_theft_history,
+        {f"{AUTHENTICATOR}._reject_downstream_user": lambda *_: None}, "theft", 3, run_theft_history
     ),
 }
 
@@ -110,9 +92,7 @@ BUGS = {
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("confinement")
 @pytest.mark.parametrize("name", BUGS)
-def test_a_history_exposes_the_bug(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_history_exposes_the_bug(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
     for target, replacement in bug.replacements.items():
         monkeypatch.setattr(target, replacement)
@@ -127,11 +107,7 @@ def test_a_history_exposes_the_bug(
 def find_false_claim(history: Callable[[World, int], None], directory: Path, seed: int) -> str:
     """Runs a history in a new fleet, and returns its first false claim, or "" if there is none."""
     directory.mkdir()
-    with (
-        pytest.MonkeyPatch.context() as patch,
-        simulated_hosts(patch) as clock,
-        Fleet(directory, clock) as fleet,
-    ):
+    with pytest.MonkeyPatch.context() as patch, simulated_hosts(patch) as clock, Fleet(directory, clock) as fleet:
         fleet.init()
         try:
             history(World(fleet, patch), seed)

@@ -88,9 +88,7 @@ NEEDED_FAULTS = {
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", PLANTED)
-def test_planted_bug_is_detected_by_its_invariant(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     invariant = PLANTED[name].invariant
     needed = NEEDED_FAULTS.get(name) or NEEDED_FAULTS.get(invariant, "")
     for kind in SHARES:

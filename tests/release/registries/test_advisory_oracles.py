@@ -89,9 +89,7 @@ def test_debian_agrees_with_dpkg() -> None:
             assert evaluate(advisory, binary)[:2] == expected, (version, events)
 
 
-def any_entry(
-    ecosystem: str, name: str, versions: list[str], chance: random.Random
-) -> dict[str, Any]:
+def any_entry(ecosystem: str, name: str, versions: list[str], chance: random.Random) -> dict[str, Any]:
     """Returns an entry whose events are in any order, and need not alternate."""
     first, *others = chance.sample(versions, chance.randint(1, 6))
     end = chance.choice(("fixed", "last_affected"))
@@ -110,9 +108,7 @@ def any_entry(
     ("ecosystem", "name", "purl"),
     [("PyPI", "oak", "pkg:pypi/oak@"), ("Go", "example.org/oak", "pkg:golang/example.org/oak@v")],
 )
-def test_languages_agree_with_osv_scanner(
-    ecosystem: str, name: str, purl: str, tmp_path: Path
-) -> None:
+def test_languages_agree_with_osv_scanner(ecosystem: str, name: str, purl: str, tmp_path: Path) -> None:
     chance = random.Random(1)
     versions = some_versions(ecosystem, chance)
     records = []
@@ -132,7 +128,5 @@ def test_languages_agree_with_osv_scanner(
     found = {pair for pair, status in ours.items() if status is MatchStatus.AFFECTED}
     assert found == {(each.advisory, each.version) for each in theirs}
     counts = Counter(ours.values())
-    assert (
-        min(counts[MatchStatus.AFFECTED], counts[MatchStatus.NOT_AFFECTED]) > RECORDS * VERSIONS / 4
-    )
+    assert min(counts[MatchStatus.AFFECTED], counts[MatchStatus.NOT_AFFECTED]) > RECORDS * VERSIONS / 4
     assert not counts[MatchStatus.UNKNOWN]

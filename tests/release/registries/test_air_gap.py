@@ -51,9 +51,7 @@ class Gap:
         """Starts an agent with the page's settings and pins."""
         settings, pins = re.findall(r"```toml\n(.*?)```", (DOCS / PAGE).read_text(), re.DOTALL)
         podman = self._directory / "podman"
-        podman.write_text(
-            f'#!/bin/sh\nexec {shlex.join(self.machine.enter)} /usr/bin/podman "$@"\n'
-        )
+        podman.write_text(f'#!/bin/sh\nexec {shlex.join(self.machine.enter)} /usr/bin/podman "$@"\n')
         podman.chmod(0o755)
         here = f'{OPTIONS}", PATH = "{self._directory}:/usr/bin:/bin'
         file = self._directory / "node.toml"
@@ -155,9 +153,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.top("set", "domain", TOP, "--drift-correction", "correct")
     gap.carry(gap.top, ZONE)
     by_hand = ("--name=web", "--label=souverix.version=2.0", "--tls-verify=false", *OPTIONS.split())
-    gap.machine.run(
-        "podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0"
-    )
+    gap.machine.run("podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0")
     wait_until(lambda: gap.running() == "signed", "the signed image runs again", timeout_s=120)
 
     # Of the next version, the shared layer does not travel. No controller demands a signature, but the node does.
@@ -166,7 +162,5 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.top("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
     gap.top("create", "policy", f"{TOP}/web", "--version", "web=3.0", "--enforced", "--yes")
     assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.top, ZONE)
-    assert (
-        "the release is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
-    )
+    assert "the release is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
     assert gap.running() == "signed"

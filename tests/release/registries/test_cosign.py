@@ -47,9 +47,7 @@ def test_signature_is_valid_only_for_its_digest_and_key(
     assert read_statement(read_envelope(signature)).predicate == {}
 
 
-def test_cosign_2_signature_fails_for_a_modified_payload(
-    signed_images: dict[int, SignedImage], key: Any
-) -> None:
+def test_cosign_2_signature_fails_for_a_modified_payload(signed_images: dict[int, SignedImage], key: Any) -> None:
     image = signed_images[2]
     members = json.loads(image.signatures[0])
     payload, signature = base64.b64decode(members["Payload"]), members["Base64Signature"]

@@ -23,14 +23,7 @@ from souverix.trust.evidence.envelopes import CYCLONEDX_TYPE
 from tests.images import DOCKER_TYPES, Blobs
 from tests.process.ctl import Ctl
 from tests.registry import Cosign, Registry, SignedImage
-from tests.unit.controller.features.supply.signers import (
-    DAY_MS,
-    DIGEST,
-    Authority,
-    enveloped,
-    provenance,
-    statement,
-)
+from tests.unit.controller.features.supply.signers import DAY_MS, DIGEST, Authority, enveloped, provenance, statement
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
@@ -60,9 +53,7 @@ def proved(artifact: Any) -> set[str]:
 
 def sbom_file(path: Path, count: int, time: str = "2026-01-01T00:00:00Z") -> Path:
     """A CycloneDX document with 20 kB for each component."""
-    components = [
-        {"type": "library", "name": f"c{n}", "description": "x" * 20_000} for n in range(count)
-    ]
+    components = [{"type": "library", "name": f"c{n}", "description": "x" * 20_000} for n in range(count)]
     head = {"bomFormat": "CycloneDX", "specVersion": "1.6", "metadata": {"timestamp": time}}
     path.write_text(json.dumps({**head, "components": components}))
     return path
@@ -83,45 +74,31 @@ def test_cosign_2_and_3_images_are_verified_with_their_sboms_and_share_layers(
         for content, architecture in zip(spec["platforms"], ("amd64", "arm64"), strict=True):
             expected = image.blobs.image(image.digest, architecture)
             assert content["imageId"] == expected.id
-            assert [each["digest"] for each in content["payloads"]] == [
-                each.digest for each in expected.blobs
-            ]
+            assert [each["digest"] for each in content["payloads"]] == [each.digest for each in expected.blobs]
         assert f"; {had} already present" in printed.err
     again = top("create", "image", "--domain", "global", image.reference)
     assert "0 payloads uploaded" in again.err
     assert "is up to date" in again.out
 
 
-def test_a_moved_tag_changes_nothing_and_is_not_signed(
-    top: Ctl, registry: Registry, cosign: Cosign
-) -> None:
+def test_a_moved_tag_changes_nothing_and_is_not_signed(top: Ctl, registry: Registry, cosign: Cosign) -> None:
     blobs, tagged = Blobs(), f"{registry.address}/moved:1.0"
-    signed, other = (
-        blobs.manifest("amd64", layer({"a": each}), types=DOCKER_TYPES)["digest"]
-        for each in (b"1", b"2")
-    )
+    signed, other = (blobs.manifest("amd64", layer({"a": each}), types=DOCKER_TYPES)["digest"] for each in (b"1", b"2"))
     cosign.sign(registry.push(blobs, signed, "moved:1.0"), 2)
     assert top(*IMPORT, tagged).json["artifact"]["verdict"]["state"] == VERIFIED
 
     registry.push(blobs, other, "moved:1.0")
 
-    assert (
-        f"moved 1.0 is permanently bound to {signed}"
-        in top(*IMPORT, tagged, code=ExitCode.USAGE).err
-    )
+    assert f"moved 1.0 is permanently bound to {signed}" in top(*IMPORT, tagged, code=ExitCode.USAGE).err
     assert top(*IMPORT, f"{tagged}@{signed}").json["artifact"]["spec"]["digest"] == signed
     printed = top(*IMPORT, tagged, "--component-version", "1.1")
     assert "no cosign signature" in printed.err
     assert printed.json["artifact"]["verdict"]["state"] == "VERIFICATION_STATE_UNSIGNED"
 
 
-def test_tampered_blob_stops_the_import_and_a_retry_resumes_it(
-    top: Ctl, registry: Registry
-) -> None:
+def test_tampered_blob_stops_the_import_and_a_retry_resumes_it(top: Ctl, registry: Registry) -> None:
     blobs = Blobs()
-    digest = blobs.index(
-        *(blobs.manifest(each, layer({"a": os.urandom(9)})) for each in ("amd64", "arm64"))
-    )
+    digest = blobs.index(*(blobs.manifest(each, layer({"a": os.urandom(9)})) for each in ("amd64", "arm64")))
     registry.push(blobs, digest, "swapped:1")
     command = (*IMPORT, f"{registry.address}/swapped:1", "--architecture", "linux/arm64")
     last = blobs.image(digest, "arm64").layers[-1].digest
@@ -133,9 +110,7 @@ def test_tampered_blob_stops_the_import_and_a_retry_resumes_it(
     registry.file_of(last).write_bytes(blobs[last])
     printed = top(*command)
     assert "1 payload uploaded" in printed.err
-    assert [each["platform"] for each in printed.json["artifact"]["spec"]["platforms"]] == [
-        {"architecture": "arm64"}
-    ]
+    assert [each["platform"] for each in printed.json["artifact"]["spec"]["platforms"]] == [{"architecture": "arm64"}]
     assert "ABSENT" in top("get", "payload", blobs.image(digest, "amd64").layers[-1].digest).out
     assert len(top(*command[:-2]).json["artifact"]["spec"]["platforms"]) == 2
 
@@ -144,16 +119,12 @@ def test_second_import_is_incremental_and_uses_the_latest_6_mb_sbom(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
 ) -> None:
     blobs = Blobs()
-    reference = registry.push(
-        blobs, blobs.manifest("amd64", layer({"later": b""}))["digest"], "later:1"
-    )
+    reference = registry.push(blobs, blobs.manifest("amd64", layer({"later": b""}))["digest"], "later:1")
     command = (*IMPORT, reference, "--component-version", "1")
     assert proved(top(*command).json["artifact"]) == set()
 
     cosign.sign(reference, 3)
-    cosign.attest(
-        reference, 3, "cyclonedx", sbom_file(tmp_path / "new", 300, "2026-02-01T00:00:00Z")
-    )
+    cosign.attest(reference, 3, "cyclonedx", sbom_file(tmp_path / "new", 300, "2026-02-01T00:00:00Z"))
     cosign.attest(reference, 2, "cyclonedx", sbom_file(tmp_path / "old", 1))
 
     artifact = top(*command).json["artifact"]
@@ -197,9 +168,7 @@ def test_cosign_2_signature_certificates_chain_to_a_trusted_root(
     leaf, chain = tmp_path / "leaf.pem", tmp_path / "chain.pem"
     leaf.write_bytes(to_pem([root.issue("build", key, until_ms=now_ms + DAY_MS)]))
     chain.write_text(root.pem)
-    reference = registry.push(
-        blobs, blobs.manifest("amd64", layer({"certified": b""}))["digest"], "certified:1"
-    )
+    reference = registry.push(blobs, blobs.manifest("amd64", layer({"certified": b""}))["digest"], "certified:1")
     cosign.sign(reference, 2, f"--certificate={leaf}", f"--certificate-chain={chain}")
     artifact = top(*IMPORT, reference, "--component-version", "1", "--dry-run").json["artifact"]
     (envelope,) = artifact["spec"]["envelopes"]
@@ -230,20 +199,9 @@ def test_layout_saved_by_cosign_includes_its_signature(
 def test_large_envelopes_from_files_become_blobs(top: Ctl, tmp_path: Path) -> None:
     files = [tmp_path / "first", tmp_path / "second"]
     for file in files:
-        file.write_bytes(
-            enveloped(CryptoSigner.generate_ed25519(), provenance() + b" " * 124_000).document
-        )
-    release = (
-        "--kind=files",
-        "--component=large",
-        "--component-version=1",
-        f"--digest=sha256:{DIGEST}",
-    )
+        file.write_bytes(enveloped(CryptoSigner.generate_ed25519(), provenance() + b" " * 124_000).document)
+    release = ("--kind=files", "--component=large", "--component-version=1", f"--digest=sha256:{DIGEST}")
     top("create", "artifact", "global/large", *release, "--envelope", str(files[0]))
-    artifact = top("create", "envelope", "global/large", str(files[1]), "-o", "json").json[
-        "artifact"
-    ]
+    artifact = top("create", "envelope", "global/large", str(files[1]), "-o", "json").json["artifact"]
     assert [list(each) for each in artifact["spec"]["envelopes"]] == [["blob"]] * 2
-    assert [each["reason"] for each in artifact["verdict"]["findings"][:2]] == [
-        "SIGNER_UNKNOWN"
-    ] * 2
+    assert [each["reason"] for each in artifact["verdict"]["findings"][:2]] == ["SIGNER_UNKNOWN"] * 2

@@ -53,9 +53,7 @@ def test_login_with_a_private_ca_and_password(
     def digest(login: RegistryCredentials, **options: Any) -> str:
         auth_file = written(tmp_path / "auth.json", {"auths": {private.address: entry(login)}})
         name = f"{private.address}/signed/gateway:2.0"
-        return ImageReader(
-            scripted.open(name, plain_http=False, auth_file=auth_file, **options)
-        ).digest
+        return ImageReader(scripted.open(name, plain_http=False, auth_file=auth_file, **options)).digest
 
     with pytest.raises(BadInput, match="failed to verify the TLS certificate"):
         digest(ALICE)
@@ -87,12 +85,7 @@ def test_login_with_token_authentication(
         asked = parse_qs(urlsplit(request.target).query)
         kind, name, action = asked["scope"][0].split(":")
         access = [{"type": kind, "name": name, "actions": [action]}]
-        claims = {
-            "iss": "test",
-            "aud": asked["service"][0],
-            "exp": (now_ms + DAY_MS) // 1000,
-            "access": access,
-        }
+        claims = {"iss": "test", "aud": asked["service"][0], "exp": (now_ms + DAY_MS) // 1000, "access": access}
         token = jwt.encode(claims, key, "ES256", {"x5c": [base64.b64encode(certificate).decode()]})
         return Answer(body=json.dumps({"token": token}).encode())
 
@@ -106,9 +99,7 @@ def test_login_with_token_authentication(
     )
     auths = {private.address: entry(login)} if login else {}
     name = f"{private.address}/signed/gateway:3.0"
-    reader = ImageReader(
-        scripted.open(name, auth_file=written(tmp_path / "auth.json", {"auths": auths}))
-    )
+    reader = ImageReader(scripted.open(name, auth_file=written(tmp_path / "auth.json", {"auths": auths})))
     assert (len(reader.images(())), reader.digest) == (2, signed_images[3].digest)
     assert len(scripted.requests) == 1
 
@@ -120,9 +111,5 @@ def test_distribution_has_no_referrers_api_and_requires_oci_media_types(
     with httpx.Client(base_url=url, trust_env=False, timeout=60) as client:
         assert client.get(f"referrers/{digest}").status_code == 404
         assert client.get("manifests/3.0").status_code == 404
-        listed = client.get(
-            f"manifests/{fallback_tag(digest)}", headers={"Accept": oci.INDEX}
-        ).json()
-    assert [each["artifactType"] for each in listed["manifests"]] == [
-        "application/vnd.oci.empty.v1+json"
-    ]
+        listed = client.get(f"manifests/{fallback_tag(digest)}", headers={"Accept": oci.INDEX}).json()
+    assert [each["artifactType"] for each in listed["manifests"]] == ["application/vnd.oci.empty.v1+json"]

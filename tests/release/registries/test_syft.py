@@ -50,10 +50,7 @@ def test_both_formats_give_the_same_answers(registry: Registry, tmp_path: Path) 
     blobs = Blobs()
     manifest = blobs.manifest("amd64", layer(system_files()))
     image = registry.push(blobs, manifest["digest"], "sboms/web:1")
-    formats = {
-        "cyclonedx-json": "application/vnd.cyclonedx+json",
-        "spdx-json": "application/spdx+json",
-    }
+    formats = {"cyclonedx-json": "application/vnd.cyclonedx+json", "spdx-json": "application/spdx+json"}
     outputs = [f"--output={form}={form}" for form in formats]
     run(find_program("syft"), "scan", *outputs, f"registry:{image}", home=tmp_path)
 

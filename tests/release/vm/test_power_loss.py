@@ -77,9 +77,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 def machine(federation: LocalFederation) -> Iterator[VirtualMachine]:
     """A powered-off machine whose image contains neither a node name nor a credential."""
     (package,) = (path for path in built_packages() if path.name.startswith("souverix-node_"))
-    settings = NODE_SETTINGS.format(
-        controller=federation.address(ZONE), enrollment=federation.enrollment_address(ZONE)
-    )
+    settings = NODE_SETTINGS.format(controller=federation.address(ZONE), enrollment=federation.enrollment_address(ZONE))
     fingerprint = federation.certificates.root_fingerprint
     files = {
         "etc/souverix/node.toml": settings.replace("127.0.0.1", HOST_ADDRESS),

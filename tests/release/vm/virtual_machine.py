@@ -90,8 +90,7 @@ class VirtualMachine:
         directory, tpm_socket = self._directory, self._directory / "tpm.sock"
         tpm_socket.unlink(missing_ok=True)
         self._start(
-            *("swtpm", "socket", "--tpm2", f"--tpmstate=dir={directory}"),
-            f"--ctrl=type=unixio,path={tpm_socket}",
+            *("swtpm", "socket", "--tpm2", f"--tpmstate=dir={directory}"), f"--ctrl=type=unixio,path={tpm_socket}"
         )
         wait_until(tpm_socket.exists, "swtpm is listening")
         self._start(
@@ -128,10 +127,7 @@ class VirtualMachine:
 
     def is_on_disk(self, text: str) -> bool:
         """Returns whether a string is anywhere on the root disk, including its free blocks."""
-        with (
-            self._disk.open("rb") as disk,
-            mmap.mmap(disk.fileno(), 0, access=mmap.ACCESS_READ) as content,
-        ):
+        with self._disk.open("rb") as disk, mmap.mmap(disk.fileno(), 0, access=mmap.ACCESS_READ) as content:
             return content.find(text.encode()) >= 0
 
     def _create_boot_disk(self) -> None:

@@ -152,9 +152,7 @@ class Administrator:
             grant = grants.verify_grant(parent.state, victim.domain, signed)
         except grants.GrantRejected:
             # A revoked or forgotten key proves nothing, so the product does not offer this admission.
-            if victim.signers[1:] or parent.state.validity.restrictions.revoked_incarnation(
-                victim.name
-            ):
+            if victim.signers[1:] or parent.state.validity.restrictions.revoked_incarnation(victim.name):
                 return
             raise
         if (lost := grants.lost_incarnation(parent.state, grant)) >= parent.identity.incarnation:
@@ -172,9 +170,7 @@ class Administrator:
     def _revoke_controller(self, proposal: Proposal, zone: Controller) -> None:
         state, subject = proposal.state, f"controllers/{zone.name}"
         is_recovering = recovery.is_recovering(state, proposal.identity)
-        revocation = decide_revocation(
-            state, zone.name, zone.domain, reason_for(zone), is_recovering=is_recovering
-        )
+        revocation = decide_revocation(state, zone.name, zone.domain, reason_for(zone), is_recovering=is_recovering)
         proposal.write(zone.domain, subject, STREAM_SEALED, revocation, principal=PRINCIPAL)
         if self._world.happens(0.5):
             grant_key(proposal, zone, is_replacement=True)
@@ -198,9 +194,7 @@ class Administrator:
             mark = proposal.mark()
             draft(proposal)
             return [
-                Withdrawal(
-                    self._fleet.controller_of_domain[key.domain], key, proposal.siblings(key)[-1]
-                )
+                Withdrawal(self._fleet.controller_of_domain[key.domain], key, proposal.siblings(key)[-1])
                 for key in proposal.replaced_since(mark)
                 if key.aspect in (RETIREMENT, STREAM_SEALED, REVOCATION)
             ]

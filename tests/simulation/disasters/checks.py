@@ -43,9 +43,7 @@ class Checks:
             return
         for each in self._list_valid(state):
             if each.is_undone(state) and leader.extends_trust and not self._believes_parent(each):
-                raise InvariantViolated(
-                    "I30", f"{victim.name} trusts {each.zone.name} despite its {each.key.aspect}"
-                )
+                raise InvariantViolated("I30", f"{victim.name} trusts {each.zone.name} despite its {each.key.aspect}")
 
     def _has_detected_restore(self, state: FederationState) -> bool:
         """A revocation or a key grant also raises the incarnation, but tells a controller nothing about its disk."""
@@ -55,8 +53,7 @@ class Checks:
         own = {victim.incarnation, victim.origin(state).incarnation}
         own.update(stream.origin.incarnation for stream in state.own_streams())
         return any(
-            each > restored and get_restore_number(each) not in ("", get_restore_number(restored))
-            for each in own
+            each > restored and get_restore_number(each) not in ("", get_restore_number(restored)) for each in own
         )
 
     def _list_valid(self, state: FederationState) -> list[Withdrawal]:
@@ -68,9 +65,7 @@ class Checks:
         fleet, reviewed = self._fleet, self._administrator.reviewed
         if fleet.root is fleet.victim or fleet.root in fleet.offline:
             return False
-        revoked = leader_of(fleet.victim).state.validity.restrictions.revoked_incarnation(
-            fleet.victim.name
-        )
+        revoked = leader_of(fleet.victim).state.validity.restrictions.revoked_incarnation(fleet.victim.name)
         if reviewed is not None and self._administrator.reviewed_incarnation > revoked:
             return withdrawal.zone.domain not in reviewed
         return fleet.root not in withdrawal.witnesses
@@ -93,11 +88,7 @@ class Checks:
                 each.witnessed_in = victim.origin(state).incarnation
             elif each.witnessed_in <= revoked and fleet.root not in each.witnesses & in_sync:
                 continue  # The zones' copies have a revoked signature, so only the parent can vouch for them.
-            elif (
-                is_due
-                and each.witnesses & in_sync
-                and not leader_of(victim).proposal().signing_blocked
-            ):
+            elif is_due and each.witnesses & in_sync and not leader_of(victim).proposal().signing_blocked:
                 raise InvariantViolated("I31", f"{victim.name} has not recovered {each.key}")
         has_healthy_parent = fleet.root in in_sync and not self._is_recovering(fleet.root)
         can_write = not leader_of(victim).proposal().signing_blocked
@@ -123,8 +114,7 @@ class Checks:
         restrictions = parent_state.validity.restrictions
         writes = leader_of(fleet.victim).state.siblings(withdrawal.key)
         is_revoked = bool(writes) and all(
-            write.origin.incarnation <= restrictions.revoked_incarnation(write.origin.controller)
-            for write in writes
+            write.origin.incarnation <= restrictions.revoked_incarnation(write.origin.controller) for write in writes
         )
         return {fleet.root} if is_revoked and not withdrawal.is_effective(parent_state) else set()
 

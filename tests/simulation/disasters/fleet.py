@@ -45,10 +45,7 @@ class DisasterFleet(Fleet):
 
     def may_connect(self, child: Controller) -> bool:
         """A parent cannot authenticate a child that it does not know. The session itself rejects a retired one."""
-        return (
-            self._is_online(child)
-            and self._parent_state(child).authority.get_record(child.domain) is not None
-        )
+        return self._is_online(child) and self._parent_state(child).authority.get_record(child.domain) is not None
 
     def is_retired(self, domain: str) -> bool:
         """Also true for a stolen zone that the victim has forgotten."""

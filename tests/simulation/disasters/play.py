@@ -81,9 +81,7 @@ class _Story:
             self._settle()  # The new sessions compare their clocks.
             invariants.check(fleet)
 
-    def _play_disaster(
-        self, backups: dict[Controller, Backup], positions: dict[StreamId, Position]
-    ) -> None:
+    def _play_disaster(self, backups: dict[Controller, Backup], positions: dict[StreamId, Position]) -> None:
         fleet, world, administrator = self._fleet, self._world, self._administrator
         self._change_membership()
         self._restore(backups)
@@ -124,9 +122,7 @@ class _Story:
     def _back_up(self) -> tuple[dict[Controller, Backup], dict[StreamId, Position]]:
         """Returns the backups of the controllers that will be restored, and the victim's stream positions."""
         fleet = self._fleet
-        lost = [
-            c for c in fleet.controllers if c is fleet.victim or self._world.happens(ALSO_RESTORED)
-        ]
+        lost = [c for c in fleet.controllers if c is fleet.victim or self._world.happens(ALSO_RESTORED)]
         backups = {each: fleet.backups.take(each) for each in lost}
         return backups, positions_of(leader_of(fleet.victim).state)
 

@@ -100,10 +100,7 @@ class AirGaps:
         if not world.happens(SITES_ONLY):
             places = [pick(connected), pick(connected), *places]
         # Only the first node matches the filter, so most sites have an empty first wave.
-        self._nodes = [
-            users.add_node(domain, TAG, *([] if index else [CANARY]))
-            for index, domain in enumerate(places)
-        ]
+        self._nodes = [users.add_node(domain, TAG, *([] if index else [CANARY])) for index, domain in enumerate(places)]
         users.strategies[POLICY.name] = strategy(
             *pick(((), (CANARY_WAVE,), (CANARY_WAVE, rollout_pb2.RolloutWave(percent=40)))),
             budget=world.between(1, 2),

@@ -13,14 +13,7 @@ from souverix.v1 import drift_pb2, rollout_pb2
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.counts import Counted, describe
 from tests.simulation.rollouts.harness import Rollouts, Twin
-from tests.simulation.rollouts.model import (
-    CANARY,
-    ROOT,
-    VERSION,
-    Policy,
-    Values,
-    crosses_irreversible_reason,
-)
+from tests.simulation.rollouts.model import CANARY, ROOT, VERSION, Policy, Values, crosses_irreversible_reason
 
 
 class AtRest:
@@ -33,13 +26,9 @@ class AtRest:
         self.export = {policy: policy.read(state) for policy in rollouts.edits}
         names = (*(policy.name for policy in self.export), *rollouts.users.jobs)
         #: What `rollout status` would show, by the name of the policy or job.
-        self.statuses = {
-            name: status for name in names if (status := build_rollout_message(state, name))
-        }
+        self.statuses = {name: status for name in names if (status := build_rollout_message(state, name))}
         # A job expires only if a clock is wrong, and then keeps its last counts.
-        self._unexpired = [
-            e for e in self.statuses.values() if e.state != rollout_pb2.ROLLOUT_STATE_EXPIRED
-        ]
+        self._unexpired = [e for e in self.statuses.values() if e.state != rollout_pb2.ROLLOUT_STATE_EXPIRED]
         self.twins: list[Twin] = []
         analyzer = DriftAnalyzer(state, rollouts.fleet.root.wall_ms())
         for node in rollouts.nodes.values():
@@ -47,12 +36,7 @@ class AtRest:
             if node_at and not rollouts.fleet.is_retired(domain := node_at.placement.domain):
                 drift = analyzer.compute_drift(node_at)
                 self.twins.append(
-                    Twin(
-                        node,
-                        rollouts.declaration(state, domain, node),
-                        drift,
-                        rollouts.pins(drift.node),
-                    )
+                    Twin(node, rollouts.declaration(state, domain, node), drift, rollouts.pins(drift.node))
                 )
 
     def check(self) -> None:
@@ -69,26 +53,18 @@ class AtRest:
     def unfinished(self) -> list[rollout_pb2.Rollout]:
         """Returns the rollouts that are not complete, except those of aborted or expired jobs, which are final."""
         jobs, aborted = self._rollouts.users.jobs, rollout_pb2.ROLLOUT_STATE_ABORTED
-        return [
-            e
-            for e in self._unexpired
-            if not (e.complete or (e.name in jobs and e.state == aborted))
-        ]
+        return [e for e in self._unexpired if not (e.complete or (e.name in jobs and e.state == aborted))]
 
     def deliverable(self, twin: Twin) -> list[str]:
         """Returns the components that the export declares for a node, and that the guard lets through."""
         desired = twin.declaration.merge(self.export)
-        return [
-            name for name, wanted in desired.items() if not self._is_guarded(twin, name, wanted)
-        ]
+        return [name for name, wanted in desired.items() if not self._is_guarded(twin, name, wanted)]
 
     def check_up_to_date(self) -> None:
         """I19: only `irreversibleReason` keeps a node out of date."""
         for twin, component, wanted in self._out_of_date():
             require(
-                self._is_guarded(twin, component, wanted),
-                "I19",
-                f"{twin.node.name} never gets {component} {wanted}",
+                self._is_guarded(twin, component, wanted), "I19", f"{twin.node.name} never gets {component} {wanted}"
             )
 
     def check_finished(self) -> None:
@@ -103,27 +79,15 @@ class AtRest:
         """Yields the components that differ from what a fresh fleet would get from the export."""
         for twin in self.twins:
             for name, wanted in twin.declaration.merge(self.export).items():
-                if (
-                    twin.node.is_online
-                    and VERSION in wanted
-                    and wanted != twin.node.components[name].values
-                ):
+                if twin.node.is_online and VERSION in wanted and wanted != twin.node.components[name].values:
                     yield twin, name, wanted
 
     def _check_reason(self, twin: Twin, name: str, wanted: Values) -> None:
         """I27: a component that is out of date is reported as such, and all reported reasons are true."""
-        rollouts, component, delays = (
-            self._rollouts,
-            twin.node.components[name],
-            explain_delays(twin.drift),
-        )
+        rollouts, component, delays = (self._rollouts, twin.node.components[name], explain_delays(twin.drift))
         described = f"{twin.node.name} runs {name} {component.values} instead of {wanted}"
         for delay in delays:
-            require(
-                self._is_true(twin, delay),
-                "I27",
-                f"{described}, and nothing explains why {delay.message}",
-            )
+            require(self._is_true(twin, delay), "I27", f"{described}, and nothing explains why {delay.message}")
         if any(delay.reason == drift_pb2.DELAY_REASON_APPROVAL for delay in delays):
             return
         fields = {each.field for each in twin.drift.objects if each.governed.component == name}
@@ -143,10 +107,7 @@ class AtRest:
             return any(self._is_guarded(twin, *each) for spec in specs for each in spec.items())
         if not delay.policy:
             return False  # At rest, every edit without a rollout has reached the online nodes.
-        policy, status = (
-            next(e for e in self.export if e.name == delay.policy),
-            self.statuses[delay.policy],
-        )
+        policy, status = (next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy])
         if delay.reason == drift_pb2.DELAY_REASON_APPROVAL:
             return not rollouts.edits[policy][delay.revision].is_approved
         if status.awaits_approval:
@@ -180,6 +141,4 @@ class AtRest:
         component = twin.node.components[name]
         if VERSION not in wanted:
             return component.version_was_declared
-        return exists(self._state, ROOT, f"artifacts/{name}") and crosses_irreversible_reason(
-            component.values, wanted
-        )
+        return exists(self._state, ROOT, f"artifacts/{name}") and crosses_irreversible_reason(component.values, wanted)

@@ -71,17 +71,13 @@ class Checks:
 
     def has_run(self, node: Node, job: str) -> bool:
         """Returns whether a node has run a job's command successfully."""
-        return any(
-            self.jobs[each] == job and succeeded for each, succeeded in node.commands.items()
-        )
+        return any(self.jobs[each] == job and succeeded for each, succeeded in node.commands.items())
 
     def _trace(self, controller: str, node: Node, record: Assignment) -> None:
         """Prints a node's new assignment in a verbose simulation."""
         if self._world.verbose:
             steps = [f"{each.id} {StepState(each.state).name}" for each in record.steps]
-            self._world.trace(
-                f"{controller} assigns {node.name} {sorted(record.pins.values())} {steps}"
-            )
+            self._world.trace(f"{controller} assigns {node.name} {sorted(record.pins.values())} {steps}")
 
     # Controllers.
 
@@ -90,14 +86,9 @@ class Checks:
         """Checks the record and the steps that the engine drafts in the block."""
         run, rollouts = decision.rollout.run, self._rollouts
         record = read_run_record(proposal, run, run.domain)
-        before = [
-            (e, Assignments(proposal, run.domain).read_node(f"nodes/{e.node}"))
-            for e in decision.starts
-        ]
+        before = [(e, Assignments(proposal, run.domain).read_node(f"nodes/{e.node}")) for e in decision.starts]
         yield
-        self._check_record(
-            proposal.state, decision.rollout, record, read_run_record(proposal, run, run.domain)
-        )
+        self._check_record(proposal.state, decision.rollout, record, read_run_record(proposal, run, run.domain))
         for start, old in before:
             node, new = rollouts.nodes[start.node], old.assignments.read_node(old.subject)
             if new.record == old.record:
@@ -107,9 +98,7 @@ class Checks:
             pinned = {**new.record.pins, run.name: start.node_class.revision}
             for policy in rollouts.edits:
                 revision = new.assignments.revision(policy.name, pinned.get(policy.name, ""))
-                if revision is not None and new.pinned_revision(policy.name) != old.pinned_revision(
-                    policy.name
-                ):
+                if revision is not None and new.pinned_revision(policy.name) != old.pinned_revision(policy.name):
                     self._check_step(revision, start, old, new)
             if [e.id for e in new.record.steps] == [e.id for e in old.record.steps]:
                 self._check_pin(node, old, new)
@@ -120,30 +109,22 @@ class Checks:
                 known = _list_node_commands(proposal.state, node) | self._moved_commands[node]
                 self._known_commands.setdefault((command_id, node), known)
 
-    def _check_record(
-        self, state: FederationState, rollout: Rollout, before: RolloutRun, record: RolloutRun
-    ) -> None:
+    def _check_record(self, state: FederationState, rollout: Rollout, before: RolloutRun, record: RolloutRun) -> None:
         """I24: no more nodes count as updated than have soaked. I20: only a user can accept a failed canary."""
         run, nodes = rollout.run, self._rollouts.nodes
         if record == before:
             return
         self._holders[run].add(record.holder)
         if self._world.verbose:
-            counts = {
-                each: count for each in NODE_STATES if (count := count_nodes(record.waves, each))
-            }
+            counts = {each: count for each in NODE_STATES if (count := count_nodes(record.waves, each))}
             progress = (
                 f"{enum_field_name(record, 'state')} wave {record.released_waves} {record.reason}"
                 if record.state
                 else ""
             )
-            self._world.trace(
-                f"{record.holder} counts {run.name} {record.target} {counts} {progress}"
-            )
+            self._world.trace(f"{record.holder} counts {run.name} {record.target} {counts} {progress}")
         was_released = before.target == record.target and before.released_waves > 1
-        if record.released_waves > 1 and not (
-            was_released or rollout.is_stable or rollout.skips_waves
-        ):
+        if record.released_waves > 1 and not (was_released or rollout.is_stable or rollout.skips_waves):
             require(
                 not count_nodes(record.waves[:1], *FAILED) or not rollout.epoch.endswith("/0"),
                 "I20",
@@ -174,9 +155,7 @@ class Checks:
         for name, wanted in after.items():
             if VERSION in wanted and wanted != before.get(name):
                 state = new.report.get_component_state(name)
-                running = {VERSION: 0} | values_of(
-                    state.version, state.configuration, state.updater
-                )
+                running = {VERSION: 0} | values_of(state.version, state.configuration, state.updater)
                 require(
                     wanted == running or crosses_irreversible_reason(running, wanted),
                     "I18",
@@ -200,9 +179,7 @@ class Checks:
     def _is_canary(self, name: str, lead: RolloutRun, start: StepStart, node: AssignedNode) -> bool:
         rollouts = self._rollouts
         # A failed member joins the first wave if its partner is in it.
-        if start.wave == 0 and rollouts.groups.is_failed_member(
-            node.facts, node.domain, rollouts.nodes[start.node]
-        ):
+        if start.wave == 0 and rollouts.groups.is_failed_member(node.facts, node.domain, rollouts.nodes[start.node]):
             return True
         if _find_lead(owner := name.split("/")[1], node) != owner:
             return start.node in lead.canaries
@@ -211,9 +188,7 @@ class Checks:
             return CANARY in node.declaration.tags
         return start.node in lead.canaries or start.wave == 0
 
-    def _check_step(
-        self, revision: Revision, start: StepStart, old: AssignedNode, new: AssignedNode
-    ) -> None:
+    def _check_step(self, revision: Revision, start: StepStart, old: AssignedNode, new: AssignedNode) -> None:
         """I29: a step respects pauses and waves. I20: only a canary is updated before one has soaked."""
         policy = Policy(revision.owner, revision.policy)
         nodes, name = self._rollouts.nodes, policy.name
@@ -238,10 +213,7 @@ class Checks:
             return
         # The same commit can replace the lead's record that admitted this step with one for a newer revision.
         run = DomainRun(policy.owner, policy.owner, policy.subject)
-        leads = (
-            read_run_record(view, run, lead_domain)
-            for view in (new.facts, committed_state(new.facts))
-        )
+        leads = (read_run_record(view, run, lead_domain) for view in (new.facts, committed_state(new.facts)))
         lead = next((lead for lead in leads if lead.target == revision.id), RolloutRun())
         if self._is_canary(name, lead, start, new):
             return
@@ -260,11 +232,7 @@ class Checks:
                 "I20",
                 f"{described}, but no canary has soaked in {lead_domain}",
             )
-        require(
-            is_open or (lead.changes_nothing and not is_update),
-            "I29",
-            f"{described} before its wave",
-        )
+        require(is_open or (lead.changes_nothing and not is_update), "I29", f"{described} before its wave")
         if (
             is_update
             and node.reassigned_ms < edit.time_ms
@@ -279,8 +247,7 @@ class Checks:
         state, sites = rollouts.replica().state, rollouts.budgets.sites
         declarations = (rollouts.declaration(state, e.domain, e) for e in rollouts.nodes.values())
         return any(
-            each.is_selected(policy, edit.spec)
-            and find_lead(policy.owner, each.path, sites) == policy.owner
+            each.is_selected(policy, edit.spec) and find_lead(policy.owner, each.path, sites) == policy.owner
             for each in declarations
         )
 
@@ -292,9 +259,7 @@ class Checks:
             if step.has_succeeded and step.components and step.id not in node.soaked:
                 pins = rollouts.pins(Assignments(proposal, domain).read_node(node.subject))
                 assigned = rollouts.declaration(proposal, domain, node).merge(rollouts.specs(pins))
-                if all(
-                    node.components[e.name].runs(assigned.get(e.name, {})) for e in step.components
-                ):
+                if all(node.components[e.name].runs(assigned.get(e.name, {})) for e in step.components):
                     node.soaked.add(step.id)
 
     def node_created(self, proposal: Proposal, domain: str, node: Node) -> None:
@@ -303,24 +268,16 @@ class Checks:
         declaration = rollouts.declaration(proposal, domain, node)
         assignments = Assignments(proposal, domain)
         known = (each for each in rollouts.edits if each.name in assignments.histories)
-        stable = {
-            p: revision.id
-            for p in known
-            if (revision := read_policy_history(proposal, *p, domain).stable)
-        }
+        stable = {p: revision.id for p in known if (revision := read_policy_history(proposal, *p, domain).stable)}
         pins = rollouts.pins(assignments.read_node(node.subject))
         assigned, expected = (declaration.merge(rollouts.specs(each)) for each in (pins, stable))
-        require(
-            assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}"
-        )
+        require(assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}")
 
     def node_moving(self, state: FederationState, node: Node) -> None:
         """Records the commands whose steps must move with a node."""
         self._moved_commands[node] |= _list_node_commands(state, node)
 
-    def delivering(
-        self, state: FederationState, node: Node, delivered: action_pb2.ResolvedConfig
-    ) -> None:
+    def delivering(self, state: FederationState, node: Node, delivered: action_pb2.ResolvedConfig) -> None:
         """I26: a delivery is the guarded merge of the pins and the override. I29: all of its revisions are approved."""
         if not delivered.components or delivered == self._last_delivered.get(node):
             return
@@ -329,24 +286,13 @@ class Checks:
         pins = rollouts.pins(Assignments(state, node.domain).read_node(node.subject))
         for policy, revision in pins.items():
             edit = rollouts.edits[policy][revision]
-            require(
-                edit.is_approved,
-                "I29",
-                f"{node.name} gets {policy.name} {revision} without approval",
-            )
+            require(edit.is_approved, "I29", f"{node.name} gets {policy.name} {revision} without approval")
         assigned = declaration.merge(rollouts.specs(pins))
         for name, part in sorted(delivered.components.items()):
-            component, values = (
-                node.components[name],
-                values_of(part.target_version, part.document, part.updater),
-            )
+            component, values = (node.components[name], values_of(part.target_version, part.document, part.updater))
             described = f"{node.name} runs {name} {component.values} and is sent {values}"
             require(values == assigned.get(name), "I26", f"{described}, not {assigned.get(name)}")
-            require(
-                VERSION in values or not component.version_was_declared,
-                "I26",
-                f"{described}, which are leftovers",
-            )
+            require(VERSION in values or not component.version_was_declared, "I26", f"{described}, which are leftovers")
             if exists(state, ROOT, f"artifacts/{name}"):
                 require(
                     not crosses_irreversible_reason(component.values, values),
@@ -364,9 +310,7 @@ class Checks:
             return
         for other in node.commands:
             was_known = other in known[command_id, node] or command_id in known[other, node]
-            require(
-                self.jobs[other] != job or not was_known, "I28", f"{node.name} runs {job} again"
-            )
+            require(self.jobs[other] != job or not was_known, "I28", f"{node.name} runs {job} again")
 
 
 def _find_lead(owner: str, node: AssignedNode) -> str:

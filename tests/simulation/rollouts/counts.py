@@ -5,13 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from controller.features.rollouts.counts import (
-    FAILED,
-    IN_PROGRESS,
-    NODE_STATES,
-    UNFINISHED,
-    count_nodes,
-)
+from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout
 from controller.features.rollouts.status import parse_run_name
@@ -29,9 +23,7 @@ _UPDATING = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
 class Counted:
     """How the root counts the nodes of one policy or job."""
 
-    def __init__(
-        self, rollouts: Rollouts, status: rollout_pb2.Rollout, twins: Sequence[Twin]
-    ) -> None:
+    def __init__(self, rollouts: Rollouts, status: rollout_pb2.Rollout, twins: Sequence[Twin]) -> None:
         self._rollouts, self._status, self._twins = rollouts, status, twins
         self._run, self._policy = parse_run_name(status.name), Policy(status.domain, status.id)
         self._target = rollouts.edits.get(self._policy, {}).get(status.target_revision)
@@ -70,17 +62,11 @@ class Counted:
                 self._require(not self._waves.get(node), "I25", f"{node.name} is a canary")
         if self._run.is_job and status.state not in (*_UPDATING, rollout_pb2.ROLLOUT_STATE_PAUSED):
             return
-        if status.target_revision == status.stable_revision and not count_nodes(
-            status.waves, *UNFINISHED
-        ):
+        if status.target_revision == status.stable_revision and not count_nodes(status.waves, *UNFINISHED):
             self._check_final_counts()
             return
         counted = +Counter(
-            {
-                (n, state): getattr(wave, state)
-                for n, wave in enumerate(status.waves)
-                for state in NODE_STATES
-            }
+            {(n, state): getattr(wave, state) for n, wave in enumerate(status.waves) for state in NODE_STATES}
         )
         explained = Counter(zip(self._waves.values(), self._states.values(), strict=True))
         self._require(counted == explained, "I25", f"the waves have {dict(counted)}")
@@ -106,20 +92,14 @@ class Counted:
         is_complete = status.complete or status.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
         for twin in self._twins if is_complete and not self._run.is_job else ():
             self._require(self._holds(twin, status.revision), "I24", f"{twin.node.name} is behind")
-        if (
-            status.strategy.waves
-            and advise(status, ())[0] == advice_pb2.ADVICE_SAFE
-            and not is_complete
-        ):
+        if status.strategy.waves and advise(status, ())[0] == advice_pb2.ADVICE_SAFE and not is_complete:
             canaries = {state for node, state in self._states.items() if not self._waves[node]}
             self._require(canaries.isdisjoint(FAILED), "I24", "it is SAFE despite a failed canary")
 
     def _check_progress(self) -> None:
         """I19: after a successful canary, nodes wait only for slots. In particular, an offline node delays no other."""
         status, states = self._status, set(self._states.values())
-        lacks_slots = status.used >= status.budget or self._rollouts.checks.has_replaced_holder(
-            status.name
-        )
+        lacks_slots = status.used >= status.budget or self._rollouts.checks.has_replaced_holder(status.name)
         # A repaired node of a later wave is not the canary of a wave with a filter.
         lacks_canary = (
             status.released_waves == 1
@@ -134,9 +114,7 @@ class Counted:
         rollouts, node, state = self._rollouts, twin.node, self._states[twin.node]
         if self._run.is_job:
             if state in FAILED:
-                may_lack_result = (
-                    node.was_offline or node.moves > 0 or rollouts.may_have_lost_writes
-                )
+                may_lack_result = node.was_offline or node.moves > 0 or rollouts.may_have_lost_writes
                 return node.has_failed or may_lack_result
             return state != "succeeded" or rollouts.checks.has_run(node, self._status.name)
         holds_target = self._holds(twin, self._status.target_revision)
@@ -173,19 +151,12 @@ class Counted:
     def _holds(self, twin: Twin, revision: str) -> bool:
         edits, pinned = self._rollouts.edits[self._policy], twin.pins.get(self._policy)
         specs = (edits[each].spec for each in (pinned, revision) if each)
-        return pinned == revision or not any(
-            twin.declaration.is_selected(self._policy, e) for e in specs
-        )
+        return pinned == revision or not any(twin.declaration.is_selected(self._policy, e) for e in specs)
 
     def _require(self, condition: bool, invariant: str, problem: str) -> None:
         if not condition:
-            nodes = {
-                node.name: f"{state} in wave {self._waves[node]}"
-                for node, state in self._states.items()
-            }
-            raise InvariantViolated(
-                invariant, f"{describe(self._status)} and explains {nodes}, but {problem}"
-            )
+            nodes = {node.name: f"{state} in wave {self._waves[node]}" for node, state in self._states.items()}
+            raise InvariantViolated(invariant, f"{describe(self._status)} and explains {nodes}, but {problem}")
 
 
 def describe(status: rollout_pb2.Rollout) -> str:

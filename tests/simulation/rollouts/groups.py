@@ -61,9 +61,7 @@ class Groups:
                     f"{node.name} may change although {other.name} is unavailable",
                 )
 
-    def delivering(
-        self, state: StateView, node: Node, delivered: action_pb2.ResolvedConfig
-    ) -> None:
+    def delivering(self, state: StateView, node: Node, delivered: action_pb2.ResolvedConfig) -> None:
         """Checks that a member is sent a change only while it counts as unavailable."""
         if _find_group(state, node.domain, node) and _is_available(state, node.domain, node):
             for name, part in delivered.components.items():

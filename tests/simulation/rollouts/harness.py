@@ -70,9 +70,7 @@ class Rollouts:
         """Whether a restore or a revocation may have removed committed events."""
         history = self.fleet.history
         # A controller can crash before it acknowledges a revocation, so the figures may not include it.
-        return history.figures.restores > 0 or any(
-            key.aspect == "stream_sealed" for key in history.by_key
-        )
+        return history.figures.restores > 0 or any(key.aspect == "stream_sealed" for key in history.by_key)
 
     def replica(self, domain: str = ROOT) -> Replica:
         """Returns the leader of a domain's controller, which must have one."""
@@ -82,9 +80,7 @@ class Rollouts:
 
     def declaration(self, facts: StateView, domain: str, node: Node) -> Declaration:
         """Returns a node's path, tags and override."""
-        return Declaration.read(
-            facts, get_authority_table(facts).get_path(domain) or (domain,), node.subject
-        )
+        return Declaration.read(facts, get_authority_table(facts).get_path(domain) or (domain,), node.subject)
 
     def pins(self, node: AssignedNode) -> dict[Policy, str]:
         """Returns the ID of each revision that a node holds."""
@@ -95,9 +91,7 @@ class Rollouts:
         """Returns what users wrote as some revisions."""
         return {policy: self.edits[policy][revision].spec for policy, revision in revisions.items()}
 
-    def find_unbudgeted_values(
-        self, state: FederationState, domain: str, node: Node, step: str
-    ) -> Spec:
+    def find_unbudgeted_values(self, state: FederationState, domain: str, node: Node, step: str) -> Spec:
         """Returns the values that a node would receive without the step with the ID `step`, and so without a slot.
 
         These are its override, and its unstaged revisions that outrank every revision of the step's policy.

@@ -76,9 +76,7 @@ class Leader:
         self._live = LiveColumns(self._state, self._changes, self._now_ms)
         self._live.start()
         self._engine = Engine(self._state, self._me, self._live)
-        self._listeners.enter_context(
-            self._live.listen(lambda *rows: self.queue(self._engine.on_rows_changed(*rows)))
-        )
+        self._listeners.enter_context(self._live.listen(lambda *rows: self.queue(self._engine.on_rows_changed(*rows))))
         self._desired, self._assignments = DesiredStates(self._state), dict[str, Assignments]()
         #: An ordered set, which keeps the simulation deterministic.
         self._queue: dict[DomainRun | Node, None] = {}
@@ -121,10 +119,7 @@ class Leader:
             node = nodes.get(subject.partition("/")[2])
             if node and self._state.authority.is_master_of_record(self._me, domain):
                 node.reassigned_ms = self._fleet.world.now_ms
-        subjects = (
-            *applied.nodes(),
-            *(key.subject for key in applied.select_keys(DELIVERY, CHANGE_PERMIT)),
-        )
+        subjects = (*applied.nodes(), *(key.subject for key in applied.select_keys(DELIVERY, CHANGE_PERMIT)))
         names = {subject.rpartition("/")[2] for subject in subjects}
         self.queue(node for name, node in nodes.items() if name in names)
         for name in sorted(names):
@@ -142,12 +137,7 @@ class Leader:
             domain
             for domain in records
             if (controller := fleet.controller_of_domain.get(domain)) is not None
-            and not all(
-                map(
-                    fleet.is_linked,
-                    fleet.network.path(self._replica.controller.number, controller.number),
-                )
-            )
+            and not all(map(fleet.is_linked, fleet.network.path(self._replica.controller.number, controller.number)))
         }
         if unreachable != self._unreachable:
             self._unreachable = unreachable
@@ -205,9 +195,7 @@ class Leader:
             pass
         del self._queue[run]
         self._rollouts.decisions[run.name] += 1
-        unreachable = self._unreachable.intersection(
-            self._state.authority.list_children(run.domain)
-        )
+        unreachable = self._unreachable.intersection(self._state.authority.list_children(run.domain))
         origin = self._replica.controller.origin(self._state)
         decision = self._engine.decide(run, origin, self._now_ms(), unreachable)
         self._set_deadline(run, decision.deadline_ms if decision else None)
@@ -215,9 +203,7 @@ class Leader:
             self._rollouts.waves.check(self._state, decision, self._now_ms())
             self._submit(run, partial(self._write_decision, decision=decision))
 
-    def _write_decision(
-        self, proposal: Proposal, decision: RolloutDecision
-    ) -> RolloutDecision | None:
+    def _write_decision(self, proposal: Proposal, decision: RolloutDecision) -> RolloutDecision | None:
         domain, names = decision.rollout.run.domain, [start.node for start in decision.starts]
         with (
             self._rollouts.checks.deciding(proposal, decision),
@@ -239,9 +225,7 @@ class Leader:
         self._set_deadline(node, min(filter(None, deadlines_ms), default=None))
         if node.moves:
             if find_partial_moves(state, self._me, subject):
-                self._replica.submit(
-                    partial(finish_partial_moves, subject=subject), lambda *_: None
-                )
+                self._replica.submit(partial(finish_partial_moves, subject=subject), lambda *_: None)
             elif find_lost_arrival(state, subject):
                 self._replica.submit(partial(repeat_lost_arrival, subject=subject), lambda *_: None)
             elif find_late_writes(state, self._me, subject):
@@ -297,9 +281,7 @@ class Leader:
         until_ms: int | None = None
         link = LINK_STATE.read(state, domain, node.subject)
         mode = (
-            connectivity_pb2.CONNECTIVITY_MODE_LIVE
-            if is_calling
-            else connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
+            connectivity_pb2.CONNECTIVITY_MODE_LIVE if is_calling else connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
         )
         if is_calling and ACTUAL_STATE.read(state, domain, node.subject) != node.report:
             self._record(node, Key(domain, node.subject, ACTUAL_STATE), node.report)
@@ -312,9 +294,7 @@ class Leader:
             self._rollouts.groups.delivering(state, node, delivered)
             self._rollouts.checks.delivering(state, node, delivered)
             node.open_steps = open_steps(read_assignment(state, domain, node.subject))
-            node.unbudgeted_values = self._rollouts.find_unbudgeted_values(
-                state, domain, node, delivered.terms.attempt
-            )
+            node.unbudgeted_values = self._rollouts.find_unbudgeted_values(state, domain, node, delivered.terms.attempt)
             node.receive(delivered)
         if link is None or link.mode != mode:
             link = connectivity_pb2.LinkState(mode=mode)
@@ -325,9 +305,7 @@ class Leader:
     def _review_permit(self, node: Node, changes: GroupChanges) -> int | None:
         """Requests or returns a grouped node's permit, and returns when to review it again."""
         domain, now_ms = node.domain, self._now_ms()
-        if is_permit_outdated(
-            self._state, self._live.groups.find_known_nodes, domain, node.name, changes, now_ms
-        ):
+        if is_permit_outdated(self._state, self._live.groups.find_known_nodes, domain, node.name, changes, now_ms):
             if not self._live.groups.is_ready:
                 self.snapshot()
             self._submit(node, partial(self._write_permit, domain=domain, node=node))
@@ -355,19 +333,11 @@ class Leader:
             remaining_ms = command.expire_time.ToMilliseconds() - self._now_ms()
             if is_connected:
                 succeeded = node.run_command(command.command_id)
-                result = (
-                    command_pb2.DELIVERY_STATE_SUCCEEDED
-                    if succeeded
-                    else command_pb2.DELIVERY_STATE_FAILED
-                )
+                result = command_pb2.DELIVERY_STATE_SUCCEEDED if succeeded else command_pb2.DELIVERY_STATE_FAILED
             elif node.domain == domain and 0 < remaining_ms < HORIZON_MS:
                 self._rollouts.after(remaining_ms, self.queue, [node])
                 continue
-            self._record(
-                node,
-                key,
-                command_pb2.Delivery(command_id=command.command_id, node=node.name, state=result),
-            )
+            self._record(node, key, command_pb2.Delivery(command_id=command.command_id, node=node.name, state=result))
 
     def _record(self, node: Node, key: Key, body: Any) -> None:
         self._submit(node, lambda proposal: proposal.write(*key, body, principal=self._principal))

@@ -120,16 +120,13 @@ class Declaration(NamedTuple):
         return merged
 
 
-def find_wave(
-    policy: str, waves: Sequence[rollout_pb2.RolloutWave], node: str, tags: Collection[str]
-) -> int:
+def find_wave(policy: str, waves: Sequence[rollout_pb2.RolloutWave], node: str, tags: Collection[str]) -> int:
     """Returns the index of the first wave that includes a node. The last wave must include all nodes."""
     percentile = zlib.crc32(f"{policy}{node}".encode()) % 100
     return next(
         index
         for index, wave in enumerate(waves)
-        if wave.node_filter in ("", *(f"tags:{tag}" for tag in tags))
-        and percentile < (wave.percent or 100)
+        if wave.node_filter in ("", *(f"tags:{tag}" for tag in tags)) and percentile < (wave.percent or 100)
     )
 
 
@@ -152,19 +149,11 @@ def format_window(start_ms: int) -> str:
 
 def is_restricted(facts: StateView, path: Sequence[str], subject: str, now_ms: int) -> bool:
     """Returns whether a freeze or a closed window applies to a node in the last domain of `path`."""
-    domains = [
-        DOMAIN_SPEC.read(facts, each, f"domains/{each}") or domain_pb2.DomainSpec() for each in path
-    ]
+    domains = [DOMAIN_SPEC.read(facts, each, f"domains/{each}") or domain_pb2.DomainSpec() for each in path]
     override = DESIRED_STATE.read(facts, path[-1], subject) or node_pb2.DesiredState()
     windows = [override.constraints, *(domain.constraints for domain in domains)]
-    start_minutes = (
-        60 * int(window[:2]) + int(window[3:5])
-        for each in windows
-        if (window := each.maintenance_window)
-    )
-    return any(
-        (now_ms // MINUTE_MS - start) % DAY_MINUTES >= WINDOW_MINUTES for start in start_minutes
-    ) or any(
+    start_minutes = (60 * int(window[:2]) + int(window[3:5]) for each in windows if (window := each.maintenance_window))
+    return any((now_ms // MINUTE_MS - start) % DAY_MINUTES >= WINDOW_MINUTES for start in start_minutes) or any(
         now_ms < freeze.end_time.ToMilliseconds() for domain in domains for freeze in domain.freezes
     )
 
@@ -180,10 +169,7 @@ def values_of(version: str, configuration: Struct, updater: str) -> Values:
 def spec_of(source: policy_pb2.PolicySpec | node_pb2.DesiredState | None) -> Spec:
     """Returns the values that a policy or an override declares."""
     components = sorted(source.components.items()) if source else []
-    return {
-        name: values_of(each.target_version, each.configuration, each.updater)
-        for name, each in components
-    }
+    return {name: values_of(each.target_version, each.configuration, each.updater) for name, each in components}
 
 
 def component_spec(name: str, values: Values) -> node_pb2.ComponentSpec:

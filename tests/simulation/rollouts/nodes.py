@@ -209,13 +209,9 @@ class Node:
         for names, step in groups:
             targets = {name: self.components[name].target(parts[name]) for name in names}
             targets = {n: each for n, each in targets.items() if each != self.components[n].values}
-            if targets := {
-                n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)
-            }:
+            if targets := {n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)}:
                 soak_ms = terms.soak_time.ToMilliseconds()
-                self._start(
-                    Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets))
-                )
+                self._start(Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets)))
                 return
 
     def _is_unbudgeted(self, targets: Spec) -> bool:
@@ -232,9 +228,7 @@ class Node:
             for e in step.components
             if e.name in parts and not self._is_irreversible(e.name, parts[e.name])
         ]
-        return bool(components) and all(
-            c.target(part) == c.values and not c.is_down for c, part in components
-        )
+        return bool(components) and all(c.target(part) == c.values and not c.is_down for c, part in components)
 
     def _start(self, update: Update) -> None:
         self._world.trace(f"{self.name} starts {update.targets} {update.step}")
@@ -245,9 +239,7 @@ class Node:
             record = node_pb2.ComponentUpdate(
                 version=part.target_version,
                 previous_version=component_spec(name, component.values).target_version,
-                config_hash=compute_configuration_hash(part.document)
-                if part.HasField("document")
-                else "",
+                config_hash=compute_configuration_hash(part.document) if part.HasField("document") else "",
                 attempt=update.step,
             )
             record.start_time.FromMilliseconds(self._next_report_ms())
@@ -284,20 +276,15 @@ class Node:
     def _is_irreversible(self, name: str, part: action_pb2.ResolvedComponent) -> bool:
         running = component_spec(name, self.components[name].values).target_version
         return bool(
-            part.target_version
-            and explain_irreversible(running, part.target_version, part.irreversible_versions)
+            part.target_version and explain_irreversible(running, part.target_version, part.irreversible_versions)
         )
 
-    def _fail(
-        self, update: Update, state: node_pb2.UpdateState, stuck: tuple[str, ...] = ()
-    ) -> None:
+    def _fail(self, update: Update, state: node_pb2.UpdateState, stuck: tuple[str, ...] = ()) -> None:
         self._world.trace(f"{self.name} {'is down' if stuck else 'falls back'}")
         self.update, self.has_failed = None, True
         for name, values in update.targets.items():
             self.components[name].failures.append((values, update.step))
-            self.components[name].updates[0].state = (
-                node_pb2.UPDATE_STATE_STUCK if name in stuck else state
-            )
+            self.components[name].updates[0].state = node_pb2.UPDATE_STATE_STUCK if name in stuck else state
         self.inspect()
         self._start_next()
 
@@ -307,9 +294,7 @@ class Node:
         self.soaked.add(update.step)
         self._set_state(update, node_pb2.UPDATE_STATE_SUCCEEDED)
         for name in _components_with(update, FAILS_LATE):
-            self._rollouts.after(
-                self._world.between(100, 1500), self._fail_late, self.components[name]
-            )
+            self._rollouts.after(self._world.between(100, 1500), self._fail_late, self.components[name])
         self._start_next()
 
     def _fail_late(self, component: Component) -> None:

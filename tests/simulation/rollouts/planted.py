@@ -41,11 +41,7 @@ def pin_hidden_revisions_early(original: Function) -> Function:
 
 def ignore_pauses(original: Function) -> Function:
     def choose(history: Any, pinned: str, **options: bool) -> Any:
-        return (
-            id_or_empty(history.target)
-            if options["is_wave_open"]
-            else original(history, pinned, **options)
-        )
+        return id_or_empty(history.target) if options["is_wave_open"] else original(history, pinned, **options)
 
     return choose
 
@@ -67,9 +63,7 @@ def lose_failed_nodes(original: Any) -> Any:
 
 
 def leave_steps_behind(original: Function) -> Function:
-    return lambda record, is_obsolete: original(
-        record, lambda step: step.command_id or is_obsolete(step)
-    )
+    return lambda record, is_obsolete: original(record, lambda step: step.command_id or is_obsolete(step))
 
 
 def borrow_despite_filter(original: Function) -> Function:

@@ -80,15 +80,8 @@ class RandomHistory:
         self._domains = [each.domain for each in with_nodes]
         self._good_values = (1, 2, 3, 4, IRREVERSIBLE_REASON, FIXED)
         self._values = self._good_values + self._pick(((), (FALLS_BACK,), (*BAD_VALUES, CRASHES)))
-        others = (
-            Policy(ROOT, "trial"),
-            Policy(self._pick_owner(), "patch"),
-            Policy(self._domains[0], "site"),
-        )
-        self._policies = [
-            Policy(ROOT, "base"),
-            *self._world.chance.sample(others, self._pick((0, 1, 1, 2))),
-        ]
+        others = (Policy(ROOT, "trial"), Policy(self._pick_owner(), "patch"), Policy(self._domains[0], "site"))
+        self._policies = [Policy(ROOT, "base"), *self._world.chance.sample(others, self._pick((0, 1, 1, 2)))]
         self._users.strategies.update({each.name: self._pick_strategy() for each in self._policies})
 
     def plan(self, last_ms: int) -> None:
@@ -99,12 +92,7 @@ class RandomHistory:
         if world.happens(WITH_IRREVERSIBLE_REASON):
             world.after(200, users.publish_irreversible_releases)
         if world.happens(WITH_JOB):
-            world.after(
-                world.between(1200, last_ms),
-                users.create_job,
-                self._pick_owner(),
-                self._pick_strategy(),
-            )
+            world.after(world.between(1200, last_ms), users.create_job, self._pick_owner(), self._pick_strategy())
         for _ in range(world.between(3, 5)):
             world.after(world.between(300, 600), self._add_node)
         if self._has_groups:
@@ -112,10 +100,7 @@ class RandomHistory:
             world.after(world.between(300, 600), self._add_random_pair)
         for policy in self._policies:
             values = {key: self._pick(self._good_values) for key in world.chance.sample(KEYS, 3)}
-            world.after(
-                world.between(400, 1200),
-                partial(users.edit, policy, values, **self._pick_settings()),
-            )
+            world.after(world.between(400, 1200), partial(users.edit, policy, values, **self._pick_settings()))
         for _ in range(world.between(2, 6)):
             world.after(world.between(1200, last_ms), self._act)
 
@@ -151,9 +136,7 @@ class RandomHistory:
     def start_last_rollout(self) -> None:
         """Starts a rollout that must reach every node one by one, without further help from users."""
         self._rollouts.has_recent_faults = True
-        self._users.strategies[(policy := Policy(ROOT, "last")).name] = strategy(
-            max_failures=len(self._rollouts.nodes)
-        )
+        self._users.strategies[(policy := Policy(ROOT, "last")).name] = strategy(max_failures=len(self._rollouts.nodes))
         self._users.edit(policy, {"sip.version": FIXED, "sip.last": 1})
         self._users.control(policy, "approve")
 
@@ -337,28 +320,18 @@ class RandomHistory:
         rollouts.settle()
         for name, status in at_rest.statuses.items():
             is_finished = not count_nodes(status.waves, "blocked", "failed")
-            require(
-                not (is_finished and rollouts.decisions[name]),
-                "I36",
-                f"{name} is finished, but still reconciled",
-            )
+            require(not (is_finished and rollouts.decisions[name]), "I36", f"{name} is finished, but still reconciled")
 
     def _check_no_restarts(self, at_rest: AtRest) -> None:
         """I35: reapplying the export, renaming a policy without priority ties, and pruning history restart nothing."""
         rollouts, users = self._rollouts, self._users
         restarts = [len(node.restarts) for node in rollouts.nodes.values()]
         revisions = sum(map(len, rollouts.edits.values()))
-        ranks = {
-            p: (p.owner, spec.priority, spec.enforced) for p, spec in at_rest.export.items() if spec
-        }
+        ranks = {p: (p.owner, spec.priority, spec.enforced) for p, spec in at_rest.export.items() if spec}
         for policy in ranks:
             users.edit(policy, {})
         rollouts.advance()
-        require(
-            revisions == sum(map(len, rollouts.edits.values())),
-            "I35",
-            "reapplying the export creates a revision",
-        )
+        require(revisions == sum(map(len, rollouts.edits.values())), "I35", "reapplying the export creates a revision")
         counts = Counter(ranks.values())
         if not (untied := [policy for policy, rank in ranks.items() if counts[rank] == 1]):
             return
@@ -388,11 +361,7 @@ class RandomHistory:
         self._users.control(defaults, "approve")
 
     def _rename_during_partition(self, policy: Policy) -> None:
-        rollouts, users, renamed = (
-            self._rollouts,
-            self._users,
-            policy._replace(id=self._pick(("aaa", "zzz"))),
-        )
+        rollouts, users, renamed = (self._rollouts, self._users, policy._replace(id=self._pick(("aaa", "zzz"))))
         if self._world.happens(0.5):
             rollouts.partition(self._domains[0])
         users.rename(policy, renamed)
@@ -412,10 +381,7 @@ class RandomHistory:
         """Performs one random action."""
         pick, users, policy = self._pick, self._users, self._pick(self._policies)
         node = pick(list(self._rollouts.nodes.values()))
-        changes = {
-            key: pick((*self._values, None))
-            for key in self._world.chance.sample(KEYS, pick((1, 1, 2)))
-        }
+        changes = {key: pick((*self._values, None)) for key in self._world.chance.sample(KEYS, pick((1, 1, 2)))}
         application = {f"{APPLICATION}.version": pick((REMOVED, REMOVED, pick(self._values), None))}
         actions: tuple[tuple[int, Callable[[], object]], ...] = (
             (6, lambda: users.edit(policy, changes)),
@@ -472,10 +438,7 @@ class RandomHistory:
     def _add_pair(self, domain: str, *tags: str) -> list[Node]:
         """Adds two nodes that form a redundancy group. Without `tags`, each gets random ones."""
         group = f"pair-{len(self._rollouts.nodes)}"
-        return [
-            self._users.add_node(domain, *(tags or self._pick((*TAGS, (CANARY,)))), group=group)
-            for _ in range(2)
-        ]
+        return [self._users.add_node(domain, *(tags or self._pick((*TAGS, (CANARY,)))), group=group) for _ in range(2)]
 
     def _pick_owner(self) -> str:
         """Returns a domain with nodes, or one of its ancestors."""
@@ -483,16 +446,9 @@ class RandomHistory:
         return f"d{self._pick([0, *self._fleet.network.path(controller.number, 0)])}"
 
     def _pick_strategy(self) -> rollout_pb2.RolloutStrategy:
-        terms, percent = (
-            self._fleet.rollout_terms,
-            rollout_pb2.RolloutWave(percent=self._pick((10, 40))),
-        )
+        terms, percent = (self._fleet.rollout_terms, rollout_pb2.RolloutWave(percent=self._pick((10, 40))))
         waves = [CANARY_WAVE] * terms.has_canary + [percent] * self._pick((0, 1, 1, 2))
-        return strategy(
-            *waves,
-            budget=self._world.between(1, terms.budget),
-            on_failure=self._pick(("pause", "abort")),
-        )
+        return strategy(*waves, budget=self._world.between(1, terms.budget), on_failure=self._pick(("pause", "abort")))
 
     def _pick_settings(self) -> dict[str, Any]:
         world = self._world
@@ -507,8 +463,5 @@ class RandomHistory:
 
 def _fixes(spec: Spec) -> Changes:
     return {
-        f"{name}.{key}": FIXED
-        for name, values in spec.items()
-        for key, value in values.items()
-        if value in BAD_VALUES
+        f"{name}.{key}": FIXED for name, values in spec.items() for key, value in values.items() if value in BAD_VALUES
     }

@@ -13,12 +13,7 @@ from controller.fleet.assignment.membership import move_assigned_node, reassign_
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import (
-    RolloutId,
-    draft_local_resume,
-    draft_resume,
-    read_local_marks,
-)
+from controller.fleet.revisions.marks import RolloutId, draft_local_resume, draft_resume, read_local_marks
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.local_control import draft_local_action
@@ -28,28 +23,12 @@ from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import (
-    ARTIFACT,
-    AUTHORITY,
-    DESIRED_STATE,
-    DOMAIN_SPEC,
-    EXISTENCE,
-    JOB,
-    NODE_SPEC,
-)
+from federation.events.aspects import ARTIFACT, AUTHORITY, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, JOB, NODE_SPEC
 from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    artifact_pb2,
-    authority_pb2,
-    domain_pb2,
-    job_pb2,
-    node_pb2,
-    policy_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import artifact_pb2, authority_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.simulation.rollouts.model import (
     CANARY,
     COMPONENTS,
@@ -84,9 +63,7 @@ PILOT_WAVE = rollout_pb2.RolloutWave(node_filter=f"tags:{PILOT}")
 Changes = Mapping[str, int | None]
 
 
-def strategy(
-    *waves: rollout_pb2.RolloutWave, budget: int = 1, **fields: Any
-) -> rollout_pb2.RolloutStrategy:
+def strategy(*waves: rollout_pb2.RolloutWave, budget: int = 1, **fields: Any) -> rollout_pb2.RolloutStrategy:
     """Returns a strategy with the simulation's short soak time and timeout."""
     result = rollout_pb2.RolloutStrategy(waves=waves, max_unavailable=budget, **fields)
     result.soak_time.FromMilliseconds(SOAK_MS)
@@ -112,10 +89,7 @@ class Users:
 
     def correct_drift(self) -> None:
         """Turns on drift correction in the whole fleet."""
-        self._submit(
-            ROOT,
-            partial(_set_domain, domain=ROOT, drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT),
-        )
+        self._submit(ROOT, partial(_set_domain, domain=ROOT, drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT))
 
     def set_group_label(self, label: str) -> None:
         """Declares redundancy groups for the whole fleet, or removes them if `label` is empty."""
@@ -185,9 +159,7 @@ class Users:
             proposal, run = context.proposal, DomainRun(domain, policy.owner, policy.subject)
             history = read_policy_history(proposal, *policy, domain)
             with suppress(WrongState):
-                revision = draft_local_action(
-                    proposal, context.write, run, history, request, AUTHOR, proposal.wall_ms
-                )
+                revision = draft_local_action(proposal, context.write, run, history, request, AUTHOR, proposal.wall_ms)
                 self._world.trace(f"{action} {policy.name} {revision} in {domain}")
 
         self._submit(domain, write)
@@ -218,9 +190,7 @@ class Users:
                     digest=f"sha256:{index:064}",
                     irreversible_reason="new schema",
                 )
-                context.write(
-                    ROOT, f"artifacts/{name}", EXISTENCE, facts_pb2.Existence(exists=True)
-                )
+                context.write(ROOT, f"artifacts/{name}", EXISTENCE, facts_pb2.Existence(exists=True))
                 context.write(ROOT, f"artifacts/{name}", ARTIFACT, spec)
 
         self._submit(ROOT, write)
@@ -244,9 +214,7 @@ class Users:
         own = self.strategies.setdefault(policy.name, strategy(CANARY_WAVE))
 
         def write(context: WriteContext) -> None:
-            spec = policy.read(context.proposal) or policy_pb2.PolicySpec(
-                tags=[MANAGED], strategy=own
-            )
+            spec = policy.read(context.proposal) or policy_pb2.PolicySpec(tags=[MANAGED], strategy=own)
             _apply(spec, changes)
             spec.tags[0] = tag or spec.tags[0]
             for name, value in fields.items():
@@ -290,9 +258,7 @@ class Users:
         for policy in sorted(self.to_prune):
             self._submit(policy.owner, partial(self._prune, policy=policy))
 
-    def control(
-        self, policy: Policy, action: str, *, skip_waves: bool = False, revision: str = ""
-    ) -> None:
+    def control(self, policy: Policy, action: str, *, skip_waves: bool = False, revision: str = "") -> None:
         """Runs a `rollout` command such as "pause", unless the rollout's state does not allow it."""
         request = rollout_pb2.ControlRolloutRequest(
             action=f"ROLLOUT_ACTION_{action.upper()}", skip_waves=skip_waves, revision=revision
@@ -304,9 +270,7 @@ class Users:
             if action == "approve" and not history.awaits_approval:
                 return
             with suppress(WrongState, NotFound), self._recording(proposal, policy):
-                revision = draft_policy_action(
-                    proposal, context.write, history, request, user, proposal.wall_ms
-                )
+                revision = draft_policy_action(proposal, context.write, history, request, user, proposal.wall_ms)
                 self._world.trace(f"{action} {policy.name} {revision}")
                 if action == "approve":
                     self._rollouts.edits[policy][revision].is_approved = True
@@ -316,32 +280,21 @@ class Users:
     def _prune(self, context: WriteContext, policy: Policy) -> None:
         proposal = context.proposal
         history = read_policy_history(proposal, *policy)
-        declared = {
-            name for e in (history.latest, history.stable) if e for name in e.spec.components
-        }
+        declared = {name for e in (history.latest, history.stable) if e for name in e.spec.components}
         others = [
             (other.name, set(spec.components), status.complete)
             for other in self._rollouts.edits
             if other.owner == policy.owner and other not in self.to_prune
-            if (spec := other.read(proposal))
-            and (status := build_rollout_message(proposal, other.name))
+            if (spec := other.read(proposal)) and (status := build_rollout_message(proposal, other.name))
         ]
         if policy in self.to_prune and not prune_blockers(declared, others):
             self._write_policy(context, policy, None)
 
-    def _write_policy(
-        self, context: WriteContext, policy: Policy, spec: policy_pb2.PolicySpec | None
-    ) -> None:
+    def _write_policy(self, context: WriteContext, policy: Policy, spec: policy_pb2.PolicySpec | None) -> None:
         self.to_prune.discard(policy)
         if spec is not None or policy.read(context.proposal) is not None:
             with self._recording(context.proposal, policy):
-                write_policy(
-                    context.proposal,
-                    *policy,
-                    spec,
-                    principal=AUTHOR,
-                    unconfirmed=context.unconfirmed,
-                )
+                write_policy(context.proposal, *policy, spec, principal=AUTHOR, unconfirmed=context.unconfirmed)
 
     @contextmanager
     def _recording(self, proposal: Proposal, policy: Policy) -> Iterator[None]:
@@ -356,15 +309,10 @@ class Users:
             return
         path = proposal.state.authority.get_path(policy.owner) or ()
         edits[latest.id] = Edit(
-            spec,
-            self._world.now_ms,
-            self._rollouts.last_rest_ms,
-            is_approved=self.approval_domains.isdisjoint(path),
+            spec, self._world.now_ms, self._rollouts.last_rest_ms, is_approved=self.approval_domains.isdisjoint(path)
         )
         self._fleet.history.figures.rollouts += latest.is_staged
-        settings = (
-            f"{spec.tags} priority={spec.priority} enforced={spec.enforced}" if spec else "deleted"
-        )
+        settings = f"{spec.tags} priority={spec.priority} enforced={spec.enforced}" if spec else "deleted"
         self._world.trace(
             f"{proposal.state.controller} writes {policy.name} {latest.id}: "
             f"{spec_of(spec)} {settings} staged={latest.is_staged}"
@@ -378,16 +326,12 @@ class Users:
         self.jobs.append(name := f"domains/{domain}/{subject}")
         self.strategies[name] = job_strategy
         spec = job_pb2.JobSpec(
-            action={"restart": {"component": COMPONENTS[0]}},
-            node_filter=f"tags:{MANAGED}",
-            strategy=job_strategy,
+            action={"restart": {"component": COMPONENTS[0]}}, node_filter=f"tags:{MANAGED}", strategy=job_strategy
         )
 
         def write(context: WriteContext) -> None:
             if not exists(context.proposal, domain, subject):
-                existence = facts_pb2.Existence(
-                    exists=True, time=timestamp(context.proposal.wall_ms)
-                )
+                existence = facts_pb2.Existence(exists=True, time=timestamp(context.proposal.wall_ms))
                 context.write(domain, subject, EXISTENCE, existence)
                 context.write(domain, subject, JOB, spec)
 
@@ -427,13 +371,7 @@ class Users:
         nodes[node.name] = node
 
         def write(context: WriteContext) -> None:
-            draft_node(
-                context,
-                domain,
-                node.subject,
-                node_pb2.NodeSpec(tags=[MANAGED, *tags], labels=labels),
-                None,
-            )
+            draft_node(context, domain, node.subject, node_pb2.NodeSpec(tags=[MANAGED, *tags], labels=labels), None)
             self._reassigned(node, f"joins {domain} with tags {tags}")
             self._rollouts.checks.node_created(context.proposal, domain, node)
 
@@ -456,10 +394,7 @@ class Users:
         """Edits a node's override."""
 
         def write(context: WriteContext, domain: str) -> None:
-            desired = (
-                DESIRED_STATE.read(context.proposal, domain, node.subject)
-                or node_pb2.DesiredState()
-            )
+            desired = DESIRED_STATE.read(context.proposal, domain, node.subject) or node_pb2.DesiredState()
             _apply(desired, changes)
             context.write(domain, node.subject, DESIRED_STATE, desired)
             self._world.trace(f"{node.name} gets the override {spec_of(desired)}")
@@ -471,10 +406,7 @@ class Users:
         window = format_window(self._plan_restriction(f"{node.name} awaits its window", minutes))
 
         def write(context: WriteContext, domain: str) -> None:
-            desired = (
-                DESIRED_STATE.read(context.proposal, domain, node.subject)
-                or node_pb2.DesiredState()
-            )
+            desired = DESIRED_STATE.read(context.proposal, domain, node.subject) or node_pb2.DesiredState()
             desired.constraints.maintenance_window = window
             context.write(domain, node.subject, DESIRED_STATE, desired)
 
@@ -514,16 +446,12 @@ class Users:
 
         self._submit(domain, write_if_present)
 
-    def _submit(
-        self, domain: str, write: Callable[[WriteContext], None], at: str = "", tries: int = TRIES
-    ) -> None:
+    def _submit(self, domain: str, write: Callable[[WriteContext], None], at: str = "", tries: int = TRIES) -> None:
         """Writes at the controller of `at`, or else at one that considers itself the master-of-record of `domain`."""
 
         def decide(proposal: Proposal) -> None:
             me = proposal.identity
-            place = proposal.state.authority.decide_write(
-                me.controller, me.domain, domain, link_up=not at
-            ).route
+            place = proposal.state.authority.decide_write(me.controller, me.domain, domain, link_up=not at).route
             if place is WriteRoute.FORWARD:
                 raise WrongState(f"another controller is the master-of-record of {domain}")
             write(WriteContext(proposal, AUTHOR, place is WriteRoute.LOCAL_UNCONFIRMED))
@@ -536,11 +464,7 @@ class Users:
             leader
             for each in self._fleet.controllers
             if (leader := each.leader)
-            if (
-                each.domain == at
-                if at
-                else leader.state.authority.is_master_of_record(each.name, domain)
-            )
+            if (each.domain == at if at else leader.state.authority.is_master_of_record(each.name, domain))
         ]
         if leaders:
             self._world.chance.choice(leaders).submit(decide, done)
@@ -558,9 +482,7 @@ def _apply(source: policy_pb2.PolicySpec | node_pb2.DesiredState, changes: Chang
 
 
 def _set_domain(context: WriteContext, domain: str, **fields: Any) -> None:
-    spec = (
-        DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}") or domain_pb2.DomainSpec()
-    )
+    spec = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}") or domain_pb2.DomainSpec()
     spec.MergeFrom(domain_pb2.DomainSpec(**fields))
     context.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
 

@@ -79,9 +79,7 @@ class Waves:
         rollout, update = decision.rollout, decision.update
         run, waves = rollout.run, rollout.strategy.waves
         borrowed = self._borrowed[run.name, rollout.target]
-        lead = find_lead(
-            run.owner, state.authority.get_path(run.domain) or (), list_known_sites(state)
-        )
+        lead = find_lead(run.owner, state.authority.get_path(run.domain) or (), list_known_sites(state))
         if update is not None and not borrowed.issuperset(update.record.canaries):
             require(
                 rollout.skips_waves or lead != run.owner or not (waves and waves[0].node_filter),
@@ -125,11 +123,7 @@ class _RevisionView:
     """The nodes of a policy's target revision, as one controller knows them."""
 
     def __init__(
-        self,
-        rollouts: Rollouts,
-        state: FederationState,
-        decision: RolloutDecision,
-        borrowed: Collection[str],
+        self, rollouts: Rollouts, state: FederationState, decision: RolloutDecision, borrowed: Collection[str]
     ) -> None:
         self._rollouts, self.state, self._borrowed = rollouts, state, borrowed
         self._rollout = rollout = decision.rollout
@@ -201,10 +195,7 @@ class _RevisionView:
             1 + node.moves
             for node in nodes
             if any((node.name, step) in edit.steps for step in node.soaked)
-            and (
-                wave == self._find_wave(node, edit.tags[node.name])
-                or (wave == 0 and node.name in self._borrowed)
-            )
+            and (wave == self._find_wave(node, edit.tags[node.name]) or (wave == 0 and node.name in self._borrowed))
         )
         return soaked_count >= max(1, self._waves[wave].min_succeeded)
 

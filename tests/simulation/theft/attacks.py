@@ -8,12 +8,7 @@ from typing import Any
 from federation.events import aspects
 from federation.events.causality import join
 from federation.events.identifiers import Dot, Key, Origin, StreamId
-from federation.events.incarnations import (
-    LAST_INCARNATION,
-    choose_generation,
-    get_generation,
-    get_generation_end,
-)
+from federation.events.incarnations import LAST_INCARNATION, choose_generation, get_generation, get_generation_end
 from federation.events.merge import context_after
 from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
@@ -51,9 +46,7 @@ class Thief:
         self._outsiders = [each for each in controllers if each.domain not in subtree]
         #: The stolen controller's parent and children.
         self.neighbors = [
-            each
-            for each in controllers
-            if each.number == original.parent or each.parent == original.number
+            each for each in controllers if each.number == original.parent or each.parent == original.number
         ]
         self._attacks: list[Callable[[Proposal], None]] = [self._write_policy, self._cite_future]
         if self._outsiders:
@@ -99,9 +92,7 @@ class Thief:
         self._world.trace(f"{write.principal} writes {key} as {write.dot} {options}")
 
     def _write_policy(self, proposal: Proposal, domain: str = "", **options: Any) -> None:
-        key = Key(
-            domain or self._world.chance.choice(self._insiders).domain, POLICY, aspects.POLICY
-        )
+        key = Key(domain or self._world.chance.choice(self._insiders).domain, POLICY, aspects.POLICY)
         self._write(proposal, key, policy_pb2.PolicySpec(version="stolen"), **options)
 
     def _write_outside(self, proposal: Proposal) -> None:
@@ -125,9 +116,7 @@ class Thief:
 
     def _claim_node(self, proposal: Proposal) -> None:
         key = Key(self._host.domain, MOVED_NODE, aspects.PLACEMENT)
-        placement = facts_pb2.Placement(
-            domain=key.domain, epoch=self._world.chance.choice((FAR_AHEAD, LAST_EPOCH))
-        )
+        placement = facts_pb2.Placement(domain=key.domain, epoch=self._world.chance.choice((FAR_AHEAD, LAST_EPOCH)))
         if (move := key.read(proposal)) and self._world.happens(0.5):
             placement.moved_from_domain, placement.chain_id = move.domain, move.chain_id
         self._write(proposal, key, placement)
@@ -148,19 +137,13 @@ class Thief:
         target = self._world.chance.choice(self._insiders[1:])
         name, domain = target.name, target.domain
         if self._world.happens(0.3):
-            revocation = decide_revocation(
-                proposal.state, name, domain, "by the thief", is_recovering=False
-            )
-            self._write(
-                proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation
-            )
+            revocation = decide_revocation(proposal.state, name, domain, "by the thief", is_recovering=False)
+            self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation)
         elif self._world.happens(0.5):
             revocation = facts_pb2.StreamSealed(
                 controller=name, domain=domain, incarnation=LAST_INCARNATION, reason="by the thief"
             )
-            self._write(
-                proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation
-            )
+            self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation)
         else:
             retirement = authority_pb2.Retirement(domain=domain, reason="by the thief")
             self._write(proposal, Key(domain, f"domains/{domain}", aspects.RETIREMENT), retirement)

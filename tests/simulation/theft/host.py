@@ -89,9 +89,7 @@ class StolenHost(Controller):
         elif world.happens(0.5):
             bundle = bundle._replace(runs=self._list_own_missing_runs(peer))
             del bundle.manifest.held[:]
-        import_bundle(
-            peer, bundle, lambda error: world.trace(f"the thief's bundle at {peer.name}: {error}")
-        )
+        import_bundle(peer, bundle, lambda error: world.trace(f"the thief's bundle at {peer.name}: {error}"))
 
     def _list_missing_runs(self, peer: Replica) -> list[tuple[StreamId, event_pb2.Run]]:
         commits = self.process.commits(0, len(self.log.commits))

@@ -22,11 +22,7 @@ from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
-from federation.writes.root_replacement import (
-    get_genesis_key,
-    is_genesis_pending,
-    write_genesis_step,
-)
+from federation.writes.root_replacement import get_genesis_key, is_genesis_pending, write_genesis_step
 from federation.writes.stream_revocation import build_key_grant, build_revocation, decide_revocation
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import policy_pb2
@@ -59,16 +55,7 @@ THEFTS = (
 )
 
 #: The fault kinds that other scenarios cover. Here, only the thief forges events, and only its victim is revoked.
-EXCLUDED_KINDS = {
-    "revocation",
-    "void-since",
-    "forgery",
-    "collision",
-    "retirement",
-    "move",
-    "restore",
-    "rollback",
-}
+EXCLUDED_KINDS = {"revocation", "void-since", "forgery", "collision", "retirement", "move", "restore", "rollback"}
 
 #: How often the operator tries a command, at intervals of `RETRY_MS`.
 MAX_TRIES, RETRY_MS = 200, 100
@@ -92,9 +79,7 @@ class _Story:
     def __init__(self, fleet: Fleet, victim: Controller) -> None:
         self._fleet, self._world, self._victim = fleet, fleet.world, victim
         self._record = fleet.history.theft
-        self._record.subtree = {
-            each.domain for each in fleet.controllers if victim in self._list_path(each)
-        }
+        self._record.subtree = {each.domain for each in fleet.controllers if victim in self._list_path(each)}
         self._mix = Mix(fleet, draw_kinds(fleet.world) - EXCLUDED_KINDS)
         self._voids_since_theft = victim is fleet.root or fleet.world.happens(0.5)
         siblings = [c for c in fleet.controllers if c.parent == victim.parent and c is not victim]
@@ -175,9 +160,7 @@ class _Story:
     def _edit_policy(self) -> None:
         """Some controller overwrites the attacked policy, and may inherit a forged causal context."""
         domain = self._world.chance.choice(sorted(self._record.subtree))
-        writer = self._world.chance.choice(
-            self._list_path(self._fleet.controller_of_domain[domain])
-        )
+        writer = self._world.chance.choice(self._list_path(self._fleet.controller_of_domain[domain]))
 
         self._write_policy(writer, domain, str(self._world.now_ms))
 
@@ -228,9 +211,7 @@ class _Story:
             masters.extend(
                 at
                 for at in leaders
-                if at.state.authority.is_master_of_record(
-                    at.controller.name, self._victim.parent_domain
-                )
+                if at.state.authority.is_master_of_record(at.controller.name, self._victim.parent_domain)
             )
             return bool(masters)
 
@@ -242,10 +223,7 @@ class _Story:
         def attempt() -> bool:
             leader = masters[0].controller.leader
             if leader is not None and not is_done(leader.state):
-                leader.submit(
-                    decide,
-                    lambda _, e: self._world.trace(f"{command.__name__} at {leader.name}: {e!r}"),
-                )
+                leader.submit(decide, lambda _, e: self._world.trace(f"{command.__name__} at {leader.name}: {e!r}"))
             return leader is not None and is_done(leader.state)
 
         self._wait_until("a master-of-record", find_master)
@@ -270,12 +248,8 @@ class _Story:
         state, name, domain = proposal.state, self._victim.name, self._victim.domain
         author, reason = self._fleet.by_name[state.controller], f"theft {len(self._record.kept)}"
         if voids_since_theft:
-            arrivals_ms = [
-                c.time_ms for c in author.log.commits if THIEF.encode() in c.SerializeToString()
-            ]
-            search = find_positions_before(
-                state, name, domain, min([proposal.wall_ms, *arrivals_ms])
-            )
+            arrivals_ms = [c.time_ms for c in author.log.commits if THIEF.encode() in c.SerializeToString()]
+            search = find_positions_before(state, name, domain, min([proposal.wall_ms, *arrivals_ms]))
             replica = next(each for each in author.replicas if each.state is state)
             revocation = build_revocation(state, name, domain, replica.search(search), reason)
             self._record.kept[reason] = set()
@@ -287,23 +261,17 @@ class _Story:
                 for at in self._list_path(author)
                 for commit in (*at.log.commits, *at.log.complete)
             )
-        proposal.write(
-            domain, f"controllers/{name}", aspects.STREAM_SEALED, revocation, principal=PRINCIPAL
-        )
+        proposal.write(domain, f"controllers/{name}", aspects.STREAM_SEALED, revocation, principal=PRINCIPAL)
 
     def _admit_replacement(self, proposal: Proposal) -> None:
         name, domain, key = self._victim.name, self._victim.domain, self._new_key.public_key
         self._write_revocation(proposal, voids_since_theft=False)
-        grant = build_key_grant(
-            proposal.state, name, domain, key, proposal.wall_ms, is_replacement=True
-        )
+        grant = build_key_grant(proposal.state, name, domain, key, proposal.wall_ms, is_replacement=True)
         proposal.write(domain, f"controllers/{name}", aspects.KEY_GRANT, grant, principal=PRINCIPAL)
 
     def _replace(self) -> None:
         victim, key_id = self._victim, self._new_key.key_id
-        parent = self._command(
-            self._admit_replacement, lambda state: state.keys.has_key(victim.name, key_id)
-        )
+        parent = self._command(self._admit_replacement, lambda state: state.keys.has_key(victim.name, key_id))
         [grant] = [each for each in parent.state.keys.grants() if each.key_id == key_id]
         victim.signers.append(self._new_key)
         empty_log = SimulatedLog(victim.name).copy()
@@ -314,22 +282,16 @@ class _Story:
         """Restores the root with a key that the offline key grants, as `restore --replace-keys` does."""
         root, replica = self._victim, self._victim.replicas[0]
         issued = [w.body() for w in self._fleet.history.by_key[get_genesis_key(root.domain)]]
-        genesis = create_later_genesis(
-            ROOT, self._new_key.public_key, issued, root.wall_ms(), revokes_former_keys=True
-        )
+        genesis = create_later_genesis(ROOT, self._new_key.public_key, issued, root.wall_ms(), revokes_former_keys=True)
         root.signers.append(self._new_key)
-        disk = backup._replace(
-            incarnation=genesis.key.first_incarnation, signer=len(root.signers) - 1
-        )
+        disk = backup._replace(incarnation=genesis.key.first_incarnation, signer=len(root.signers) - 1)
         self._fleet.backups.restore(root, disk, is_announced=True)
         replica.restart()
         replica.token = root.log.elect()
         while is_genesis_pending(replica.state, genesis):
             write_genesis_step(proposal := replica.proposal(), genesis)
             replica.commit_now(proposal)
-        revocation = aspects.STREAM_SEALED.require(
-            replica.state, root.domain, f"controllers/{root.name}"
-        )
+        revocation = aspects.STREAM_SEALED.require(replica.state, root.domain, f"controllers/{root.name}")
         self._record.kept[revocation.reason] = set()
         replica.crash()
 
@@ -348,13 +310,7 @@ class _Story:
         fleet, home = self._fleet, self._node_home
         domains = self._record.subtree & {each.domain for each in fleet.members}
         for domain in () if self._victim is fleet.root else sorted(domains, reverse=True):
-            move = partial(
-                move_node,
-                subject=MOVED_NODE,
-                old_domain=home,
-                new_domain=domain,
-                principal=PRINCIPAL,
-            )
+            move = partial(move_node, subject=MOVED_NODE, old_domain=home, new_domain=domain, principal=PRINCIPAL)
             leader_of(fleet.root).submit(move, lambda _, e: self._world.trace(f"the move: {e!r}"))
             self._world.drain()
             placement = find_node_placement(leader_of(fleet.root).state, MOVED_NODE)
@@ -383,6 +339,4 @@ class _Story:
             for each in path:
                 versions = sorted(w.body().version for w in leader_of(each).state.siblings(key))
                 if versions != sorted(writer.name for writer in path):
-                    raise InvariantViolated(
-                        "I42", f"{each.name} has the values {versions} of {key}"
-                    )
+                    raise InvariantViolated("I42", f"{each.name} has the values {versions} of {key}")

@@ -38,7 +38,6 @@ async def address(serve: Serve, controller: ScriptedController) -> str:
         node("n\x1b[31m\x9b3"),
     ]
     controller.on(
-        node_pb2.ListNodesRequest,
-        node_pb2.ListNodesResponse(nodes=nodes, as_of_time=ago(minutes=3, seconds=5)),
+        node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes, as_of_time=ago(minutes=3, seconds=5))
     )
     return await serve(controller)

@@ -40,11 +40,7 @@ class Fail:
         """The status with its details."""
         details: list[Message] = []
         if self.reason:
-            details.append(
-                error_details_pb2.ErrorInfo(
-                    reason=self.reason, domain="souverix", metadata=self.metadata
-                )
-            )
+            details.append(error_details_pb2.ErrorInfo(reason=self.reason, domain="souverix", metadata=self.metadata))
         if self.violations:
             bad = error_details_pb2.BadRequest()
             for name, description in self.violations.items():
@@ -58,9 +54,7 @@ class Fail:
             box = any_pb2.Any()
             box.Pack(detail)
             packed.append(box)
-        return rpc_status.to_status(
-            status_pb2.Status(code=self.code.value[0], message=self.message, details=packed)
-        )
+        return rpc_status.to_status(status_pb2.Status(code=self.code.value[0], message=self.message, details=packed))
 
 
 @dataclass(frozen=True, slots=True)

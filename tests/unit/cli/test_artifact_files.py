@@ -42,9 +42,7 @@ def test_expected_measurements_match_agent_measurements(tmp_path: Path) -> None:
     root = Path(measurements.__file__).parents[3]
     value = "sha256:" + "ab" * 32
     installed = str(tmp_path / "gateway")
-    expected = compute_expected_measurements(
-        [f"{installed}={installed}"], root, [f"kernel={value}"]
-    )
+    expected = compute_expected_measurements([f"{installed}={installed}"], root, [f"kernel={value}"])
     (file,) = expected.files
     digest = bytes.fromhex(file.digest.removeprefix("sha256:"))
     assert extend_register([digest]) == measure_files([file.name]).value

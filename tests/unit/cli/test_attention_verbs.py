@@ -39,9 +39,7 @@ def item(**fields: object) -> attention_pb2.AttentionItem:
     return shown
 
 
-async def test_items_are_listed_with_cause_age_and_next_step(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_items_are_listed_with_cause_age_and_next_step(serve: Serve, controller: ScriptedController) -> None:
     reply = attention_pb2.ListAttentionItemsResponse(items=[item()], complete=True)
     controller.on(attention_pb2.ListAttentionItemsRequest, reply)
     address = await serve(controller)
@@ -60,10 +58,7 @@ async def test_items_are_listed_with_cause_age_and_next_step(
 async def test_options_are_sent_and_structured_output_contains_the_response(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    controller.on(
-        attention_pb2.ListAttentionItemsRequest,
-        attention_pb2.ListAttentionItemsResponse(items=[item()]),
-    )
+    controller.on(attention_pb2.ListAttentionItemsRequest, attention_pb2.ListAttentionItemsResponse(items=[item()]))
     address = await serve(controller)
     ran = await ctl(
         "get", "attention", "--domain", "region-a", "--subtree", "--kind", "node-drift", "--kind", "conflict-open",
@@ -72,25 +67,14 @@ async def test_options_are_sent_and_structured_output_contains_the_response(
     assert json.loads(ran.out)["items"][0]["nextStep"] == "souverixctl get drift n1"
     (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
     assert (asked.domain, asked.include_subtree, asked.min_score) == ("region-a", True, 5)
-    assert list(asked.kinds) == [
-        attention_pb2.ATTENTION_KIND_NODE_DRIFT,
-        attention_pb2.ATTENTION_KIND_CONFLICT_OPEN,
-    ]
+    assert list(asked.kinds) == [attention_pb2.ATTENTION_KIND_NODE_DRIFT, attention_pb2.ATTENTION_KIND_CONFLICT_OPEN]
     assert list(asked.states) == [attention_pb2.ATTENTION_STATE_SNOOZED]
 
 
-async def test_acknowledgements_and_staleness_are_shown(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    marked = item(
-        mark_principal="user:alice",
-        unreachable_since_time=Timestamp(seconds=1),
-    )
+async def test_acknowledgements_and_staleness_are_shown(serve: Serve, controller: ScriptedController) -> None:
+    marked = item(mark_principal="user:alice", unreachable_since_time=Timestamp(seconds=1))
     marked.state = attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
-    controller.on(
-        attention_pb2.ListAttentionItemsRequest,
-        attention_pb2.ListAttentionItemsResponse(items=[marked]),
-    )
+    controller.on(attention_pb2.ListAttentionItemsRequest, attention_pb2.ListAttentionItemsResponse(items=[marked]))
     ran = await ctl("get", "attention", "--server", await serve(controller))
     assert "ACKNOWLEDGED by user:alice (may be stale)" in ran.out
     assert "has not finished evaluating the fleet" in ran.err
@@ -98,18 +82,14 @@ async def test_acknowledgements_and_staleness_are_shown(
 
 async def test_an_item_is_shown_in_full(serve: Serve, controller: ScriptedController) -> None:
     shown = item(score_parts=attention_pb2.ScoreParts(kind=10, severity=5, age=1.25))
-    controller.on(
-        attention_pb2.GetAttentionItemRequest, attention_pb2.GetAttentionItemResponse(item=shown)
-    )
+    controller.on(attention_pb2.GetAttentionItemRequest, attention_pb2.GetAttentionItemResponse(item=shown))
     ran = await ctl("describe", "attention", ID, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "1.25" in ran.out
     assert controller.requests(attention_pb2.GetAttentionItemRequest)[0].name == f"attention/{ID}"
 
 
-async def test_watch_shows_items_as_they_start_and_end(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_watch_shows_items_as_they_start_and_end(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         attention_pb2.WatchAttentionItemsRequest,
         [
@@ -119,9 +99,7 @@ async def test_watch_shows_items_as_they_start_and_end(
             Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl(
-        "get", "attention", "--watch", "--domain", "a1", "--server", await serve(controller)
-    )
+    ran = await ctl("get", "attention", "--watch", "--domain", "a1", "--server", await serve(controller))
     lines = ran.out.splitlines()
     assert "souverixctl get drift n1" in lines[1]
     assert [word for word in lines[2].split() if word != "-"] == ["removed", ID]
@@ -138,31 +116,11 @@ async def test_mark_requests_are_sent(serve: Serve, controller: ScriptedControll
     )
     address = await serve(controller)
     ran = await ctl(
-        "set",
-        "attention",
-        ID,
-        "--state",
-        "acknowledged",
-        "--reason",
-        "on it",
-        "--etag",
-        "e1",
-        "--server",
-        address,
+        "set", "attention", ID, "--state", "acknowledged", "--reason", "on it", "--etag", "e1", "--server", address
     )
     assert ran.out.startswith("node-drift of nodes/n1 acknowledged")
     ran = await ctl(
-        "set",
-        "attention",
-        ID,
-        "--state",
-        "snoozed",
-        "--duration",
-        "2h",
-        "--reason",
-        "later",
-        "--server",
-        address,
+        "set", "attention", ID, "--state", "snoozed", "--duration", "2h", "--reason", "later", "--server", address
     )
     assert "snoozed until 2027-01-15T08:00:00Z" in ran.out
     ran = await ctl("set", "attention", f"attention/{ID}", "--state", "open", "--server", address)

@@ -18,43 +18,27 @@ DIGEST = "sha256:" + "ab" * 32
 DEMANDED_S = 1_800_000_000
 
 
-def standing(
-    state: supply_chain_pb2.IntegrityState, demand_s: int = 0
-) -> attestation_pb2.GetAttestationResponse:
+def standing(state: supply_chain_pb2.IntegrityState, demand_s: int = 0) -> attestation_pb2.GetAttestationResponse:
     entry = attestation_pb2.NodeAttestation(state=state, reason="R", measurements_digest=DIGEST)
     entry.registers.add(register="agent.program", value=DIGEST)
     if demand_s:
         entry.trigger_time.seconds = demand_s
     if state == supply_chain_pb2.INTEGRITY_STATE_FAILED:
-        finding = entry.findings.add(
-            register="agent.program", reason=attestation_pb2.FINDING_REASON_BASELINE_MISMATCH
-        )
+        finding = entry.findings.add(register="agent.program", reason=attestation_pb2.FINDING_REASON_BASELINE_MISMATCH)
         finding.parts.add(name="souverix/node/link/link.py", digest=DIGEST)
     attestation = attestation_pb2.Attestation(name="nodes/n1", domain="z", attestation=entry)
     return attestation_pb2.GetAttestationResponse(attestation=attestation)
 
 
-async def test_failed_node_is_shown_with_its_measurements(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    controller.on(
-        attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED)
-    )
+async def test_failed_node_is_shown_with_its_measurements(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED))
     ran = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
-    for told in (
-        "FAILED",
-        "agent.program",
-        "BASELINE_MISMATCH",
-        "souverix/node/link/link.py",
-        "never verified",
-    ):
+    for told in ("FAILED", "agent.program", "BASELINE_MISMATCH", "souverix/node/link/link.py", "never verified"):
         assert told in ran.out
 
 
-async def test_updates_are_shown_with_their_changes(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_updates_are_shown_with_their_changes(serve: Serve, controller: ScriptedController) -> None:
     reply = standing(supply_chain_pb2.INTEGRITY_STATE_VERIFIED)
     update = reply.attestation.baseline.updates.add(version="2.0", artifact="domains/z/artifacts/a")
     update.measurements.files.add(name="/opt/gateway", digest=DIGEST)
@@ -74,11 +58,7 @@ async def test_updates_are_shown_with_their_changes(
     ],
 )
 async def test_attestation_request_waits_for_the_matching_verdict(
-    serve: Serve,
-    controller: ScriptedController,
-    state: supply_chain_pb2.IntegrityState,
-    demand_s: int,
-    code: ExitCode,
+    serve: Serve, controller: ScriptedController, state: supply_chain_pb2.IntegrityState, demand_s: int, code: ExitCode
 ) -> None:
     reply = attestation_pb2.AttestNodeResponse(receipt=RECEIPT)
     reply.trigger_time.seconds = DEMANDED_S
@@ -90,15 +70,10 @@ async def test_attestation_request_waits_for_the_matching_verdict(
     assert ran.exit_code == code
 
 
-async def test_the_last_measurements_are_accepted_by_their_digest(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_the_last_measurements_are_accepted_by_their_digest(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED))
     controller.on(
-        attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED)
-    )
-    controller.on(
-        attestation_pb2.AcceptMeasurementsRequest,
-        attestation_pb2.AcceptMeasurementsResponse(receipt=RECEIPT),
+        attestation_pb2.AcceptMeasurementsRequest, attestation_pb2.AcceptMeasurementsResponse(receipt=RECEIPT)
     )
     server = await serve(controller)
     ran = await ctl("set", "baseline", "n1", "--reason", "new release", "--server", server)
@@ -109,8 +84,7 @@ async def test_the_last_measurements_are_accepted_by_their_digest(
 
 async def test_policy_is_built_from_options(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
-        attestation_pb2.UpdateAttestationPolicyRequest,
-        attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT),
+        attestation_pb2.UpdateAttestationPolicyRequest, attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT)
     )
     ran = await ctl(
         "set", "attestation-policy", "z", "--pin", "agent.program", "--allow", f"kernel={DIGEST}",
@@ -121,9 +95,7 @@ async def test_policy_is_built_from_options(serve: Serve, controller: ScriptedCo
     (request,) = controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
     spec = request.policy.spec
     assert list(spec.pinned_registers) == ["agent.program"]
-    assert [(r.register, list(r.allowed)) for r in spec.rules] == [
-        ("kernel", [DIGEST, "sha256:cd"])
-    ]
+    assert [(r.register, list(r.allowed)) for r in spec.rules] == [("kernel", [DIGEST, "sha256:cd"])]
     assert (spec.interval.seconds, spec.max_age.seconds) == (900, 3600)
     assert spec.on_failure == attestation_pb2.FAILURE_ACTION_QUARANTINE
 
@@ -139,9 +111,7 @@ async def test_ambiguous_policy_is_rejected_before_sending(
 
 
 @pytest.mark.parametrize("given", [("--pin", "agent"), ("--allow", f"agent={DIGEST}")])
-async def test_unknown_register_is_rejected_with_the_valid_choices(
-    given: tuple[str, ...],
-) -> None:
+async def test_unknown_register_is_rejected_with_the_valid_choices(given: tuple[str, ...]) -> None:
     ran = await ctl("set", "attestation-policy", "z", *given, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE
     assert "register 'agent'" in ran.err
@@ -153,23 +123,17 @@ def test_register_names_match_the_agent(tmp_path: Path) -> None:
     assert of_the_host | {"configuration", "files", "packages"} == set(REGISTERS)
 
 
-async def test_history_shows_one_row_per_state(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_history_shows_one_row_per_state(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.ListEventsResponse()
     for state in ("FAILED", "VERIFIED"):
         reply.events.add(kind="EVENT_KIND_ATTESTATION", state=state)
     controller.on(node_pb2.ListEventsRequest, reply)
-    ran = await ctl(
-        "get", "history", "n1", "--type", "attestation", "--server", await serve(controller)
-    )
+    ran = await ctl("get", "history", "n1", "--type", "attestation", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     assert ran.out.index("VERIFIED") < ran.out.index("FAILED")
 
 
-async def test_release_from_quarantine_can_override_attestation(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_release_from_quarantine_can_override_attestation(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.TransitionNodeResponse(receipt=RECEIPT)
     reply.node.lifecycle.phase = lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
     controller.on(node_pb2.TransitionNodeRequest, reply)

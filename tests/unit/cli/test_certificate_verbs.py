@@ -21,9 +21,7 @@ WHY = ("--reason", "lost")
 def revocation(**kind: object) -> revocation_pb2.Revocation:
     spec = revocation_pb2.RevocationSpec(reason="lost")
     spec.certificates.MergeFrom(revocation_pb2.RevokedCertificates(**kind))  # type: ignore[arg-type]
-    return revocation_pb2.Revocation(
-        domain="zone", spec=spec, etag="e1", update_principal="user:alice"
-    )
+    return revocation_pb2.Revocation(domain="zone", spec=spec, etag="e1", update_principal="user:alice")
 
 
 def identity(name: str) -> revocation_pb2.RevokedIdentity:
@@ -42,9 +40,7 @@ def revokes(controller: ScriptedController) -> ScriptedController:
     return controller
 
 
-async def test_identity_is_revoked_and_the_time_is_printed(
-    serve: Serve, revokes: ScriptedController
-) -> None:
+async def test_identity_is_revoked_and_the_time_is_printed(serve: Serve, revokes: ScriptedController) -> None:
     ran = await ctl(
         "pki", "revoke", "node:edge-7", "--domain", "zone", *WHY, "--issued-before", "2026-03-01T10:00:00Z",
         "--etag", "e0", "--server", await serve(revokes),
@@ -108,11 +104,7 @@ async def test_certificate_is_selected_by_fingerprint_or_serial_number(
     ],
 )
 async def test_warning_is_printed_if_renewed_certificates_may_remain_valid(
-    serve: Serve,
-    controller: ScriptedController,
-    revoked: dict[str, object],
-    principal: str,
-    said: str,
+    serve: Serve, controller: ScriptedController, revoked: dict[str, object], principal: str, said: str
 ) -> None:
     reply = revocation_pb2.RevokeCertificateResponse(
         revocation=revocation(**revoked), receipt=receipt_pb2.WriteReceipt(domain="zone")
@@ -145,19 +137,14 @@ async def test_invalid_arguments_are_rejected_before_sending(
     assert not revokes.requests(revocation_pb2.RevokeCertificateRequest)
 
 
-async def test_revocations_are_listed_by_target(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_revocations_are_listed_by_target(serve: Serve, controller: ScriptedController) -> None:
     listed = [
         revocation(identity=identity("node:edge-7")),
         revocation(fingerprint="ab" * 32),
         revocation(serial_number="1f"),
     ]
     listed[1].spec.expire_time.FromJsonString("2026-04-01T00:00:00Z")
-    controller.on(
-        revocation_pb2.ListRevocationsRequest,
-        revocation_pb2.ListRevocationsResponse(revocations=listed),
-    )
+    controller.on(revocation_pb2.ListRevocationsRequest, revocation_pb2.ListRevocationsResponse(revocations=listed))
     ran = await ctl(
         "get", "revocations", "--domain", "zone", "--subtree", "--subject", "node:edge-7", "--expired",
         "--server", await serve(controller),

@@ -17,9 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 OTHER_PROGRAMS = {"grpcurl", "run_controller"}
 SUFFIXES = {".py", ".md", ".proto", ".html", ".yaml", ".yml", ".toml", ".sh", ".txt", ".json", ""}
 #: A line that begins with the program's name, or in the tour with `{ctl}`, and what stands before it.
-LINE = re.compile(
-    r"""(\S?)([ \t]*)(?:(?<![\w/.-])souverixctl|\{ctl\}) ((?:[a-z]|--)[^`\n;,()<>|#…\\]*)"""
-)
+LINE = re.compile(r"""(\S?)([ \t]*)(?:(?<![\w/.-])souverixctl|\{ctl\}) ((?:[a-z]|--)[^`\n;,()<>|#…\\]*)""")
 
 
 def lines_in(path: Path) -> Iterator[list[str]]:
@@ -38,8 +36,7 @@ def lines_in(path: Path) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize(
-    "place",
-    ["controller", "federation", "souverix", "proto", "deploy", "tools", "docs", "README.md"],
+    "place", ["controller", "federation", "souverix", "proto", "deploy", "tools", "docs", "README.md"]
 )
 def test_command_lines_in_text_are_valid(place: str) -> None:
     paths = [ROOT / place, *(ROOT / place).rglob("*")]
@@ -63,10 +60,7 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
         if isinstance(node, ast.Call | ast.Tuple):
             items = node.args if isinstance(node, ast.Call) else node.elts
             words = [
-                each.value
-                if isinstance(each, ast.Constant) and isinstance(each.value, str)
-                else ANY
-                for each in items
+                each.value if isinstance(each, ast.Constant) and isinstance(each.value, str) else ANY for each in items
             ]
             while words[:1] == [ANY]:
                 del words[0]
@@ -77,15 +71,9 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
 def test_arguments_in_slow_tests_are_valid() -> None:
     files = [
         path
-        for path in [
-            *ROOT.glob("tests/*.py"),
-            *ROOT.glob("tests/process/*.py"),
-            *ROOT.glob("tests/release/**/*.py"),
-        ]
+        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/process/*.py"), *ROOT.glob("tests/release/**/*.py")]
         if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and path.parent.name != "console"
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
     assert len(found) > 100
-    assert not [
-        each for each in found if misused(program, each[2]) not in (None, "--no-such-option")
-    ]
+    assert not [each for each in found if misused(program, each[2]) not in (None, "--no-such-option")]

@@ -22,11 +22,7 @@ NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
 
 def issued(total: int = 2, done: bool = False, **counts: int) -> command_pb2.Command:
     return command_pb2.Command(
-        name="commands/c1",
-        id="c1",
-        deliveries=command_pb2.DeliveryCounts(**counts),
-        target_count=total,
-        done=done,
+        name="commands/c1", id="c1", deliveries=command_pb2.DeliveryCounts(**counts), target_count=total, done=done
     )
 
 
@@ -44,9 +40,7 @@ def script_end(controller: ScriptedController, *states: str, done: bool = True) 
     command = issued(len(states), done=done, **counts)
     controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=command))
     deliveries = [delivery(number, state) for number, state in enumerate(states, 1)]
-    controller.on(
-        command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=deliveries)
-    )
+    controller.on(command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=deliveries))
 
 
 def script_issue(controller: ScriptedController) -> None:
@@ -54,9 +48,7 @@ def script_issue(controller: ScriptedController) -> None:
     controller.on(command_pb2.IssueCommandRequest, reply)
 
 
-async def test_a_command_carries_targets_semantics_and_ttl(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_command_carries_targets_semantics_and_ttl(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     address = await serve(controller)
     by_name = await ctl("command", "ping", "n1", "nodes/n2", "--text", "hi", "--server", address)
@@ -140,24 +132,16 @@ async def test_bulk_command_prompts_for_confirmation_on_a_terminal(
         assert [each.validate_only for each in sent] == dry_runs
 
 
-async def test_bulk_command_lists_only_failed_nodes(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_bulk_command_lists_only_failed_nodes(serve: Serve, controller: ScriptedController) -> None:
     reply = command_pb2.IssueCommandResponse(command=issued(12), receipt=RECEIPT)
     controller.on(command_pb2.IssueCommandRequest, reply)
     states = ["SUCCEEDED"] * 11 + ["FAILED"]
     steps = [step(number, state) for number, state in enumerate(states)]
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
     script_end(controller, *states)
-    failed = command_pb2.Delivery(
-        node="n11", state="DELIVERY_STATE_FAILED", error_message="no disk"
-    )
-    controller.on(
-        command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=[failed])
-    )
-    ran = await ctl(
-        "command", "ping", "--domain", "a", "--wait", "--server", await serve(controller)
-    )
+    failed = command_pb2.Delivery(node="n11", state="DELIVERY_STATE_FAILED", error_message="no disk")
+    controller.on(command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=[failed]))
+    ran = await ctl("command", "ping", "--domain", "a", "--wait", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.FAILED
     assert "11 SUCCEEDED, 1 FAILED" in ran.out
     assert "no disk" in ran.out.splitlines()[-1]
@@ -173,15 +157,10 @@ async def test_wait_shows_each_result(serve: Serve, controller: ScriptedControll
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
     ran = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
-    assert [line.split()[:2] for line in ran.out.splitlines()[-2:]] == [
-        ["n1", "SUCCEEDED"],
-        ["n2", "SUCCEEDED"],
-    ]
+    assert [line.split()[:2] for line in ran.out.splitlines()[-2:]] == [["n1", "SUCCEEDED"], ["n2", "SUCCEEDED"]]
 
 
-async def test_wait_resumes_after_a_broken_stream(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_wait_resumes_after_a_broken_stream(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     controller.on(
         command_pb2.WatchDeliveriesRequest,
@@ -189,9 +168,7 @@ async def test_wait_resumes_after_a_broken_stream(
         [step(2, "SUCCEEDED")],
     )
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    ran = await ctl(
-        "command", "ping", "n1", "n2", "--wait", "-o", "json", "--server", await serve(controller)
-    )
+    ran = await ctl("command", "ping", "n1", "n2", "--wait", "-o", "json", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     assert json.loads(ran.out)["command"]["done"] is True
     assert len(json.loads(ran.out)["deliveries"]) == 2
@@ -200,9 +177,7 @@ async def test_wait_resumes_after_a_broken_stream(
     assert [each.resume_token for each in watches] == ["", "t1"]
 
 
-async def test_unsuccessful_target_causes_a_nonzero_exit(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_unsuccessful_target_causes_a_nonzero_exit(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "SUCCEEDED"), step(2, "EXPIRED")])
     script_end(controller, "SUCCEEDED", "EXPIRED")
@@ -225,22 +200,16 @@ async def test_wait_times_out(serve: Serve, controller: ScriptedController) -> N
 
 
 async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedController) -> None:
-    reply = command_pb2.CancelCommandResponse(
-        command=issued(cancelled=1, dispatched=1), receipt=RECEIPT
-    )
+    reply = command_pb2.CancelCommandResponse(command=issued(cancelled=1, dispatched=1), receipt=RECEIPT)
     controller.on(command_pb2.CancelCommandRequest, reply)
-    ran = await ctl(
-        "command", "cancel", "c1", "--reason", "oops", "--server", await serve(controller)
-    )
+    ran = await ctl("command", "cancel", "c1", "--reason", "oops", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     assert "1 DISPATCHED, 1 CANCELLED" in ran.out
     (sent,) = controller.requests(command_pb2.CancelCommandRequest)
     assert (sent.name, sent.reason) == ("commands/c1", "oops")
 
 
-async def test_cancelled_command_shows_reason_user_and_time(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_cancelled_command_shows_reason_user_and_time(serve: Serve, controller: ScriptedController) -> None:
     script_end(controller, "CANCELLED")
     stopped = issued(1, done=True, cancelled=1)
     stopped.cancel_requested = True
@@ -261,18 +230,14 @@ async def test_cancelled_command_shows_reason_user_and_time(
     assert "cancelPrincipal: user:bob" in people.out
 
 
-async def test_uncancelled_command_shows_no_cancellation_details(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_uncancelled_command_shows_no_cancellation_details(serve: Serve, controller: ScriptedController) -> None:
     script_end(controller, "SUCCEEDED")
     address = await serve(controller)
     for shown in (("get", "command", "c1"), ("describe", "command", "c1")):
         assert "cancel" not in (await ctl(*shown, "--server", address)).out
 
 
-async def test_watch_exits_when_the_command_finishes(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_watch_exits_when_the_command_finishes(serve: Serve, controller: ScriptedController) -> None:
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
@@ -306,10 +271,7 @@ async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedCo
             Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, "too slow"),
         ],
         Fail(grpc.StatusCode.OUT_OF_RANGE, "compacted"),
-        [
-            node_pb2.WatchNodesResponse(bookmark=True),
-            node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n2")),
-        ],
+        [node_pb2.WatchNodesResponse(bookmark=True), node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n2"))],
         NOT_FOUND,
     )
     ran = await ctl("get", "nodes", "-w", "--server", await serve(controller))
@@ -324,9 +286,7 @@ async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedCo
     ]
 
 
-async def test_watch_prints_one_json_object_per_line(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_watch_prints_one_json_object_per_line(serve: Serve, controller: ScriptedController) -> None:
     first = policy_pb2.WatchPoliciesResponse(changed=policy_pb2.Policy(id="p1"), resume_token="t1")
     second = policy_pb2.WatchPoliciesResponse(deleted="domains/a/policies/p1", resume_token="t2")
     controller.on(policy_pb2.WatchPoliciesRequest, [first, second], NOT_FOUND)
@@ -336,9 +296,7 @@ async def test_watch_prints_one_json_object_per_line(
     assert controller.requests(policy_pb2.WatchPoliciesRequest)[1].resume_token == "t2"
 
 
-async def test_watch_stops_retrying_if_the_stream_keeps_closing(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_watch_stops_retrying_if_the_stream_keeps_closing(serve: Serve, controller: ScriptedController) -> None:
     controller.on(audit_pb2.WatchAuditEntriesRequest, [])
     ran = await ctl("get", "audit", "-w", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.UNAVAILABLE

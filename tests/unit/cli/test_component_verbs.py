@@ -12,22 +12,16 @@ LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
 async def test_source_package_query_abbreviates_the_binary_package_list(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    node = artifact_pb2.NodeExposure(
-        node="n1", components=[{"purls": [f"pkg:deb/debian/lib{n}@1" for n in range(5)]}]
-    )
+    node = artifact_pb2.NodeExposure(node="n1", components=[{"purls": [f"pkg:deb/debian/lib{n}@1" for n in range(5)]}])
     reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node])
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
     address = await serve(controller)
-    ran = await ctl(
-        "get", "affected-nodes", "pkg:deb/debian/gcc-12?arch=source", "--server", address
-    )
+    ran = await ctl("get", "affected-nodes", "pkg:deb/debian/gcc-12?arch=source", "--server", address)
     assert "pkg:deb/debian/lib2@1 and 2 more" in ran.out
     assert "lib3" not in ran.out
 
 
-async def test_package_query_reports_unknown_nodes_and_the_reason(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_package_query_reports_unknown_nodes_and_the_reason(serve: Serve, controller: ScriptedController) -> None:
     counts = artifact_pb2.ExposureCounts(nodes=4, not_affected=1, unknown_not_covered=3)
     node = artifact_pb2.NodeExposure(node="n1", exposure=artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED)
     controller.on(
@@ -40,9 +34,7 @@ async def test_package_query_reports_unknown_nodes_and_the_reason(
     assert "0 of 4 nodes affected, 1 unaffected" in plain.out
     assert "unknown: 3 with an SBOM that does not cover this package type" in plain.out
     assert "use --unknown to list" in plain.err
-    named = await ctl(
-        "get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--unknown", "--server", address
-    )
+    named = await ctl("get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--unknown", "--server", address)
     assert "n1" in named.out
     assert "UNKNOWN_NOT_COVERED" in named.out
     assert "use --unknown to list" not in named.err
@@ -67,9 +59,7 @@ async def test_package_query_shows_the_component_that_contains_the_package(
     assert "use a package URL to also identify" in ran.err
 
 
-async def test_lineage_shows_host_releases_and_missing_data(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_lineage_shows_host_releases_and_missing_data(serve: Serve, controller: ScriptedController) -> None:
     reply = artifact_pb2.GetSbomLineageResponse(
         versions=[{"digest": "sha256:aa"}],
         releases=[{"digest": f"sha256:{each}", "component": "web"} for each in ("bb", "cc")],

@@ -34,9 +34,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 async def test_use_context_changes_only_the_default(file: Path) -> None:
     assert (await ctl("config", "use-context", "region-a")).exit_code == ExitCode.OK
-    assert await asyncio.to_thread(file.read_text) == TWO.replace(
-        'default = "global"', 'default = "region-a"'
-    )
+    assert await asyncio.to_thread(file.read_text) == TWO.replace('default = "global"', 'default = "region-a"')
     assert (await ctl("config", "current-context")).out == "region-a\n"
     assert Context.load().server == "127.0.0.1:2"
     rows = (await ctl("config", "get-contexts")).out.splitlines()
@@ -47,12 +45,7 @@ async def test_use_context_changes_only_the_default(file: Path) -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    [
-        "use-context attic",
-        "delete-context attic",
-        "set-context attic --server nowhere",
-        "set-context global",
-    ],
+    ["use-context attic", "delete-context attic", "set-context attic --server nowhere", "set-context global"],
 )
 async def test_invalid_input_changes_nothing(file: Path, arguments: str) -> None:
     assert (await ctl("config", *arguments.split())).exit_code == ExitCode.USAGE
@@ -60,9 +53,7 @@ async def test_invalid_input_changes_nothing(file: Path, arguments: str) -> None
 
 
 @pytest.mark.usefixtures("file")
-async def test_environment_override_of_the_default_context_is_reported(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_environment_override_of_the_default_context_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOUVERIX_SERVER", "127.0.0.1:3")
     assert "SOUVERIX_SERVER overrides" in (await ctl("config", "use-context", "region-a")).err
     assert "SOUVERIX_SERVER is set" in (await ctl("config", "current-context")).err
@@ -74,22 +65,10 @@ async def test_the_first_context_creates_the_file_and_is_the_default(
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "new" / "contexts.toml"))
     monkeypatch.setenv("SOUVERIX_PRINCIPAL", "user:not-stored")
     monkeypatch.chdir(tmp_path)
-    await ctl(
-        "config",
-        "set-context",
-        "a.b",
-        "--server",
-        "c1.example:1",
-        "--tls",
-        "keys",
-        "--timeout",
-        "1m",
-    )
+    await ctl("config", "set-context", "a.b", "--server", "c1.example:1", "--tls", "keys", "--timeout", "1m")
     await ctl("config", "set-context", "other", "--server", "127.0.0.1:2")
     assert (await ctl("config", "current-context")).out == "a.b\n"
-    assert Context.load("a.b") == Context(
-        server="c1.example:1", tls=str(tmp_path / "keys"), timeout_s=60
-    )
+    assert Context.load("a.b") == Context(server="c1.example:1", tls=str(tmp_path / "keys"), timeout_s=60)
 
 
 @pytest.mark.usefixtures("file")
@@ -106,9 +85,7 @@ async def test_deleting_the_default_context_unsets_the_default() -> None:
     assert await completions("get nodes --context", "re") == ["region-a"]
 
 
-async def test_missing_contexts_file_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_missing_contexts_file_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "absent.toml"))
     for line in ("get nodes", "get nodes --context global", "config current-context"):
         assert "absent.toml (SOUVERIX_CONTEXTS) does not exist" in (await ctl(*line.split())).err

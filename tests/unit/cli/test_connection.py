@@ -43,8 +43,7 @@ async def test_next_address_is_tried_when_the_connection_is_refused(
 async def test_next_address_is_tried_when_the_replica_is_not_the_leader(serve: Serve) -> None:
     standby, leader = ScriptedController(), ScriptedController()
     standby.on(
-        policy_pb2.CreatePolicyRequest,
-        Fail(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_LEADER"),
+        policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_LEADER")
     )
     leader.on(policy_pb2.CreatePolicyRequest, CREATED)
     servers = f"{await serve(standby)},{await serve(leader)}"
@@ -55,9 +54,7 @@ async def test_next_address_is_tried_when_the_replica_is_not_the_leader(serve: S
     assert first == second
 
 
-async def test_retries_of_an_unknown_outcome_share_one_request_id(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_retries_of_an_unknown_outcome_share_one_request_id(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE, UNAVAILABLE, CREATED)
     ran = await ctl("--server", await serve(controller), *CREATE)
     assert ran.exit_code == ExitCode.OK
@@ -67,9 +64,7 @@ async def test_retries_of_an_unknown_outcome_share_one_request_id(
     assert ids[0]
 
 
-async def test_two_invocations_have_two_request_ids(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_two_invocations_have_two_request_ids(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, CREATED)
     address = await serve(controller)
     await ctl("--server", address, *CREATE)
@@ -102,9 +97,7 @@ async def test_retries_are_bounded(serve: Serve, controller: ScriptedController)
     ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
     assert ran.exit_code == ExitCode.UNAVAILABLE
     assert 1 < len(controller.calls) < 10
-    assert {each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)} == {
-        "mine"
-    }
+    assert {each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)} == {"mine"}
     assert "link is down" in ran.err
     assert "--request-id mine" in ran.err
 
@@ -117,8 +110,7 @@ def one_round(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("one_round")
 @pytest.mark.parametrize(
-    ("reason", "known"),
-    [("LINK_DOWN", True), ("LOG_UNAVAILABLE", True), ("OUTCOME_UNKNOWN", False)],
+    ("reason", "known"), [("LINK_DOWN", True), ("LOG_UNAVAILABLE", True), ("OUTCOME_UNKNOWN", False)]
 )
 async def test_only_uncertain_outcomes_are_reported_as_unknown(
     serve: Serve, controller: ScriptedController, reason: str, known: bool
@@ -157,18 +149,13 @@ async def test_an_outcome_stays_unknown_when_the_next_address_has_no_leader(
     lost = Fail(grpc.StatusCode.UNAVAILABLE, "no answer came", reason="OUTCOME_UNKNOWN")
     controller.on(policy_pb2.CreatePolicyRequest, lost)
     standby = ScriptedController()
-    standby.on(
-        policy_pb2.CreatePolicyRequest,
-        Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER"),
-    )
+    standby.on(policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER"))
     ran = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
     assert "error: UNAVAILABLE: no answer came" in ran.err
     assert "may or may not have been applied" in ran.err
 
 
-async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(serve: Serve, controller: ScriptedController) -> None:
     lost = Fail(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
     controller.on(policy_pb2.CreatePolicyRequest, lost, Fail(grpc.StatusCode.FAILED_PRECONDITION))
     ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
@@ -191,9 +178,7 @@ async def test_stale_replica_warns_once_and_current_reads_can_be_required(
     assert demands == [None, "current"]
 
 
-async def test_intentionally_closed_link_is_not_reported_as_down(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_intentionally_closed_link_is_not_reported_as_down(serve: Serve, controller: ScriptedController) -> None:
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
     as_of = ("souverix-as-of", "2026-03-01T10:00:00.000Z")
     controller.initial_metadata = (as_of, ("souverix-as-of-cause", "schedule"))
@@ -203,9 +188,7 @@ async def test_intentionally_closed_link_is_not_reported_as_down(
 
 
 async def test_rejection_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(
-        policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken")
-    )
+    controller.on(policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken"))
     other = ScriptedController()
     other.on(policy_pb2.CreatePolicyRequest, CREATED)
     ran = await ctl("--server", f"{await serve(controller)},{await serve(other)}", *CREATE)
@@ -268,9 +251,7 @@ async def test_error_shows_reason_metadata_violations_and_server_hint(
         assert part in ran.err
 
 
-async def test_rejected_field_is_reported_once_by_its_option_name(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_rejected_field_is_reported_once_by_its_option_name(serve: Serve, controller: ScriptedController) -> None:
     message = "durable_at 'mars' is not on the path"
     controller.on(
         node_pb2.MoveNodeRequest,
@@ -282,17 +263,7 @@ async def test_rejected_field_is_reported_once_by_its_option_name(
             violations={"durable_at": message},
         ),
     )
-    command = (
-        "set",
-        "placement",
-        "n1",
-        "--domain",
-        "a1",
-        "--reason",
-        "x",
-        "--wait-durable",
-        "mars",
-    )
+    command = ("set", "placement", "n1", "--domain", "a1", "--reason", "x", "--wait-durable", "mars")
     ran = await ctl(*command, "--server", await serve(controller))
     assert ran.err.count("not on the path") == 1
     assert "next step: correct the value of --wait-durable" in ran.err
@@ -316,10 +287,7 @@ async def test_principal_is_sent_with_every_request(
 
 
 async def test_named_context_overrides_the_environment_but_not_options(
-    serve: Serve,
-    controller: ScriptedController,
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
     file = tmp_path / "contexts.toml"
@@ -342,9 +310,7 @@ async def test_invalid_principal_is_rejected(principal: str) -> None:
     assert ran.exit_code == ExitCode.USAGE
 
 
-async def test_missing_user_name_asks_for_an_explicit_principal(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_missing_user_name_asks_for_an_explicit_principal(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown() -> str:
         raise OSError("no entry for uid")
 
@@ -366,25 +332,19 @@ async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator
     server = grpc.aio.server()
     nowhere = "127.0.0.1:0"
     port = (
-        server.add_secure_port(nowhere, credentials)
-        if credentials is not None
-        else server.add_insecure_port(nowhere)
+        server.add_secure_port(nowhere, credentials) if credentials is not None else server.add_insecure_port(nowhere)
     )
     await server.start()
     yield f"127.0.0.1:{port}"
     await server.stop(0)
 
 
-async def test_missing_client_certificate_is_reported(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+async def test_missing_client_certificate_is_reported(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     held = ReloadedCredentials(certificate_tree.controller("region-a"))
     async with listening(ListenerTls(held).credentials()) as address:
         forgotten = await ctl(*CREATE, "--server", address)
         stranger = CertificateTree(tmp_path).leaf("region-a", Kind.USER, "alice")
-        disbelieved = await ctl(
-            *CREATE, "--server", address, "--tls", str(stranger.certificate.parent)
-        )
+        disbelieved = await ctl(*CREATE, "--server", address, "--tls", str(stranger.certificate.parent))
     assert forgotten.exit_code == ExitCode.UNAVAILABLE
     assert "requires TLS; authenticate with --tls" in forgotten.err
     assert "may or may not have been applied" not in forgotten.err
@@ -392,9 +352,7 @@ async def test_missing_client_certificate_is_reported(
     assert "may or may not have been applied" not in disbelieved.err
 
 
-async def test_tls_connection_to_a_plaintext_server_is_diagnosed(
-    certificate_tree: CertificateTree,
-) -> None:
+async def test_tls_connection_to_a_plaintext_server_is_diagnosed(certificate_tree: CertificateTree) -> None:
     files = certificate_tree.leaf("region-a", Kind.USER, "alice")
     async with listening(None) as address:
         ran = await ctl(*CREATE, "--server", address, "--tls", str(files.certificate.parent))

@@ -37,11 +37,7 @@ def edited(assignments: list[str], present: Struct | None = None) -> Struct:
 
 def test_assignments_build_a_nested_document() -> None:
     document = edited(["stir.mode=enforce", "stir.level=3", "on=true", "x=a=b"])
-    assert MessageToDict(document) == {
-        "stir": {"mode": "enforce", "level": 3.0},
-        "on": True,
-        "x": "a=b",
-    }
+    assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}, "on": True, "x": "a=b"}
 
 
 def test_assignments_preserve_other_fields_of_the_existing_document() -> None:
@@ -51,9 +47,7 @@ def test_assignments_preserve_other_fields_of_the_existing_document() -> None:
     assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}}
 
 
-@pytest.mark.parametrize(
-    "assignments", [["a=1", "a=true"], ["a=[0]", "a=[false]"], ["a.b.c=1", "a=2"]]
-)
+@pytest.mark.parametrize("assignments", [["a=1", "a=true"], ["a=[0]", "a=[false]"], ["a.b.c=1", "a=2"]])
 def test_an_assignment_cannot_discard_an_earlier_assignment(assignments: list[str]) -> None:
     with pytest.raises(BadInput):
         edited(assignments)
@@ -134,10 +128,7 @@ def test_unknown_field_outside_the_spec_is_rejected(tmp_path: Path) -> None:
         ("tags: sip", "tags must be a list"),
         ("configurationMode: x", "configurationMode must be one of CONFIGURATION_MODE_"),
         ("strategy: {soak_time: 10m}", "strategy.soak_time must be a duration in seconds"),
-        (
-            "strategy: {soakTime: 10m}",
-            "strategy.soakTime must be a duration in seconds, such as 600s",
-        ),
+        ("strategy: {soakTime: 10m}", "strategy.soakTime must be a duration in seconds, such as 600s"),
         ("strategy: {maxUnavailable: 25%}", "strategy.maxUnavailable must be a non-negative"),
         ("strategy: {waves: [{percent: 5}, 30%]}", "strategy.waves[1] must be a mapping"),
     ],
@@ -173,9 +164,7 @@ def test_assignment_value_can_be_json(text: str, value: object) -> None:
     "text", ["1.10", "1.0", "1e3", "12345678901234567890", "9" * 400, "1e999", "{a: 1}", "[::1]:7400", '"a',
              '{"a": 1, "a": 2}', "[" * 5000],
 )  # fmt: skip
-def test_lossy_value_is_rejected_with_a_quoting_hint(
-    text: str,
-) -> None:
+def test_lossy_value_is_rejected_with_a_quoting_hint(text: str) -> None:
     with pytest.raises(BadInput) as caught:
         edited([f"a={text}"])
     quoted = caught.value.next_step.partition("'")[2].removesuffix("'")
@@ -185,8 +174,7 @@ def test_lossy_value_is_rejected_with_a_quoting_hint(
 
 def test_unquoted_scalars_are_strings_unless_valid_json(tmp_path: Path) -> None:
     file = written(
-        tmp_path / "c.yaml",
-        "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 1e-1\n",
+        tmp_path / "c.yaml", "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 1e-1\n"
     )
     assert read_document(file) == {
         "mode": "off", "file": "0755", "at": "02:00", "none": None, "empty": None, "on": True, "level": 3,
@@ -199,17 +187,13 @@ def test_a_json_file_is_read_as_json(tmp_path: Path) -> None:
     assert read_document(file) == {"a": "😀", "b": 100.0, "c": "off"}
 
 
-@pytest.mark.parametrize(
-    "text", ["a: 9007199254740993\n", '{"a": 9007199254740993}', '{"a": 1, "a": 2}']
-)
+@pytest.mark.parametrize("text", ["a: 9007199254740993\n", '{"a": 9007199254740993}', '{"a": 1, "a": 2}'])
 def test_file_with_lossy_values_is_rejected(tmp_path: Path, text: str) -> None:
     with pytest.raises(BadInput):
         read_document(written(tmp_path / "c", text))
 
 
-@pytest.mark.parametrize(
-    "text", [*PLAIN_TEXT, "true", "null", "3", "1e3", "1.5E7", "1.0", "~", "<<"]
-)
+@pytest.mark.parametrize("text", [*PLAIN_TEXT, "true", "null", "3", "1e3", "1.5E7", "1.0", "~", "<<"])
 def test_strings_round_trip_through_yaml_output(tmp_path: Path, text: str) -> None:
     printed = write_yaml({"a": text})
     assert read_document(written(tmp_path / "c.yaml", printed)) == {"a": text}

@@ -23,17 +23,7 @@ async def test_child_limits_and_data_restrictions_are_set_and_removed(
         "set", "domain", "a", "--child-limit", "a1 events=1000 bytes=2MiB", "--child-limit", "* blobs=1GB",
         "--restrict-data", "blobs", "--restrict-data", "payloads", "--server", address,
     )  # fmt: skip
-    await ctl(
-        "set",
-        "domain",
-        "a",
-        "--child-limit",
-        "none",
-        "--restrict-data",
-        "none",
-        "--server",
-        address,
-    )
+    await ctl("set", "domain", "a", "--child-limit", "none", "--restrict-data", "none", "--server", address)
     declared, removed = controller.requests(domain_pb2.UpdateDomainRequest)
     assert list(declared.domain.spec.child_limits) == [
         ChildLimit(domain="a1", events_per_day=1000, event_bytes_per_day=2 * 1024**2),

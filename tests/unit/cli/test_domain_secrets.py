@@ -48,23 +48,18 @@ policy:
 def published(domain: str = ZONE) -> secret_pb2.SecretKey:
     public = KEY.public_key()
     return secret_pb2.SecretKey(
-        name=f"{domain}/{'0' * 16}/{encryption_key_id(public)}",
-        key={"public_key": public.public_bytes_raw()},
+        name=f"{domain}/{'0' * 16}/{encryption_key_id(public)}", key={"public_key": public.public_bytes_raw()}
     )
 
 
 @pytest.fixture
 async def server(serve: Serve, controller: ScriptedController) -> tuple[str, str]:
-    controller.on(
-        secret_pb2.RequestSecretKeyRequest, secret_pb2.RequestSecretKeyResponse(key=published())
-    )
+    controller.on(secret_pb2.RequestSecretKeyRequest, secret_pb2.RequestSecretKeyResponse(key=published()))
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
     return "--server", await serve(controller)
 
 
-async def test_a_file_is_encrypted_once_and_keeps_its_comments(
-    server: tuple[str, str], tmp_path: Path
-) -> None:
+async def test_a_file_is_encrypted_once_and_keeps_its_comments(server: tuple[str, str], tmp_path: Path) -> None:
     file = tmp_path / "fleet.yaml"
     file.write_text(FILE)
     assert "3 secrets encrypted" in (await ctl("create", "secrets", "-f", str(file), *server)).err
@@ -74,9 +69,7 @@ async def test_a_file_is_encrypted_once_and_keeps_its_comments(
         "users": [{"password": "a: b"}],
         "key": "two\nlines\n",
     }
-    assert decrypt_secrets(spec["components"]["configuration"]["configuration"], KEY) == {
-        "pin": "0123"
-    }
+    assert decrypt_secrets(spec["components"]["configuration"]["configuration"], KEY) == {"pin": "0123"}
     assert text.count("#") == FILE.count("#")
     assert "0 secrets encrypted" in (await ctl("create", "secrets", "-f", str(file), *server)).err
     assert file.read_text() == text
@@ -111,24 +104,15 @@ async def test_options_and_files_set_secrets_for_named_components(
     assert list(spec.components) == ["db"]
 
 
-def test_upstream_controller_cannot_substitute_its_own_key(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_upstream_controller_cannot_substitute_its_own_key(certificate_tree: CertificateTree) -> None:
     def encrypt(signer: str, kind: Kind = Kind.CONTROLLER, of: str = ZONE, holder: str = "") -> str:
         key, files = published(of), certificate_tree.leaf(signer, kind, f"{signer}-control")
-        key.key.CopyFrom(
-            endorse_key(key.key.public_key, build_domain_key_message(key), files.read())
-        )
+        key.key.CopyFrom(endorse_key(key.key.public_key, build_domain_key_message(key), files.read()))
         reply = SimpleNamespace(
-            key=key,
-            domains=[],
-            HasField=bool,
-            domain=SimpleNamespace(path=["global", "region-a", ZONE]),
+            key=key, domains=[], HasField=bool, domain=SimpleNamespace(path=["global", "region-a", ZONE])
         )
         session: Any = SimpleNamespace(
-            connection=SimpleNamespace(
-                context=SimpleNamespace(tls="", ca=str(files.roots)), call=lambda _: reply
-            ),
+            connection=SimpleNamespace(context=SimpleNamespace(tls="", ca=str(files.roots)), call=lambda _: reply),
             output=SimpleNamespace(note=lambda _: None),
         )
         return build_domain_encryptor(session, ZONE, holder)("x", ("password",))

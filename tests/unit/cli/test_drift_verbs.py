@@ -58,10 +58,7 @@ def detailed() -> node_pb2.Node:
     config = found.drift.config_drift
     config.objects = 3
     config.details.add(
-        component="app",
-        field="rate_limit.max_cps",
-        desired=Value(number_value=2000),
-        actual=Value(number_value=1500),
+        component="app", field="rate_limit.max_cps", desired=Value(number_value=2000), actual=Value(number_value=1500)
     )
     config.details.add(component="app", field="stir.mode", desired=Value(string_value="hard"))
     found.drift.policy_drift.CopyFrom(
@@ -83,9 +80,7 @@ def detailed() -> node_pb2.Node:
     )
     found.drift.waived.add(
         waiver=waiver,
-        configuration=drift_pb2.ConfigDifference(
-            component="app", field="log", actual=Value(bool_value=True)
-        ),
+        configuration=drift_pb2.ConfigDifference(component="app", field="log", actual=Value(bool_value=True)),
     )
     return found
 
@@ -94,10 +89,7 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
-    controller.on(
-        node_pb2.ListNodesRequest,
-        node_pb2.ListNodesResponse(nodes=[twin("mild", 1), twin("grave", 9)]),
-    )
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("mild", 1), twin("grave", 9)]))
     address = await serve(controller)
     ran = await ctl("get", "drift", "region-a", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -163,18 +155,14 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
     assert len(controller.requests(domain_pb2.ListDomainsRequest)) == 1
 
 
-async def test_explicit_domain_name_is_not_looked_up_as_a_node(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_explicit_domain_name_is_not_looked_up_as_a_node(serve: Serve, controller: ScriptedController) -> None:
     controller.on(domain_pb2.ListDomainsRequest, Fail(grpc.StatusCode.NOT_FOUND))
     ran = await ctl("get", "drift", "domains/gone", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == "gone"
 
 
-async def test_watch_shows_drift_appearing_and_clearing(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_watch_shows_drift_appearing_and_clearing(serve: Serve, controller: ScriptedController) -> None:
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
     healed = reads_pb2.REMOVAL_CAUSE_NO_LONGER_MATCHES
     controller.on(
@@ -186,9 +174,7 @@ async def test_watch_shows_drift_appearing_and_clearing(
             Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl(
-        "get", "drift", "region-a", "--no-subtree", "--watch", "--server", await serve(controller)
-    )
+    ran = await ctl("get", "drift", "region-a", "--no-subtree", "--watch", "--server", await serve(controller))
     assert "existing" in ran.out
     assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "3"]
     assert "no longer matches" in ran.err
@@ -206,9 +192,7 @@ async def test_one_node_can_be_watched(serve: Serve, controller: ScriptedControl
 
 
 async def test_waiver_is_sent_with_its_expiry(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(
-        node_pb2.WaiveDriftRequest, node_pb2.WaiveDriftResponse(node=twin("n1", 0), receipt=RECEIPT)
-    )
+    controller.on(node_pb2.WaiveDriftRequest, node_pb2.WaiveDriftResponse(node=twin("n1", 0), receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl(
         "create", "waiver", "n1", "configuration.log", "--reason", "debugging", "--duration", "12h", "--any-value",
@@ -226,23 +210,14 @@ async def test_waiver_is_sent_with_its_expiry(serve: Serve, controller: Scripted
 @pytest.mark.parametrize("given", [("--for", "0s"), ("--for", "soon"), ()])
 async def test_waiver_without_a_valid_expiry_is_not_sent(given: tuple[str, ...]) -> None:
     ran = await ctl(
-        "create",
-        "waiver",
-        "n1",
-        "components.app.target_version",
-        "--reason",
-        "r",
-        *given,
-        "--server",
-        "127.0.0.1:1",
+        "create", "waiver", "n1", "components.app.target_version", "--reason", "r", *given, "--server", "127.0.0.1:1"
     )
     assert ran.exit_code == ExitCode.USAGE
 
 
 async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
-        node_pb2.RevokeDriftWaiverRequest,
-        node_pb2.RevokeDriftWaiverResponse(node=twin("n1", 2), receipt=RECEIPT),
+        node_pb2.RevokeDriftWaiverRequest, node_pb2.RevokeDriftWaiverResponse(node=twin("n1", 2), receipt=RECEIPT)
     )
     address = await serve(controller)
     ran = await ctl("delete", "waiver", "n1", "components.app.target_version", "--server", address)
@@ -255,9 +230,7 @@ async def test_nodes_are_listed_with_their_score_and_filtered_by_it(
     serve: Serve, controller: ScriptedController
 ) -> None:
     unknown = node_pb2.Node(id="n2", drift=drift_pb2.Drift(state=drift_pb2.DRIFT_STATE_UNKNOWN))
-    controller.on(
-        node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("n1", 2.5), unknown])
-    )
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("n1", 2.5), unknown]))
     address = await serve(controller)
     ran = await ctl("get", "nodes", "--filter", "score >= 1.5", "--server", address)
     assert "DRIFTING (2.5)" in ran.out

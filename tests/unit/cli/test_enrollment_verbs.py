@@ -17,9 +17,7 @@ SECRET = f"zone-1.t1.{'5a' * 32}"
 RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="zone-1")
 
 
-async def test_token_is_shown_once_with_the_root_to_trust(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_token_is_shown_once_with_the_root_to_trust(serve: Serve, controller: ScriptedController) -> None:
     reply = enrollment_pb2.CreateJoinTokenResponse(
         token=enrollment_pb2.JoinToken(id="t1", domain="zone-1"),
         secret=SECRET,
@@ -67,9 +65,7 @@ async def test_token_can_be_written_to_a_file_instead(
     assert len(controller.requests(enrollment_pb2.CreateJoinTokenRequest)) == 1
 
 
-async def test_pending_machines_are_listed_with_their_keys(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_pending_machines_are_listed_with_their_keys(serve: Serve, controller: ScriptedController) -> None:
     waiting = enrollment_pb2.Enrollment(
         name="domains/zone-1/enrollments/edge-7",
         node="edge-7",
@@ -95,9 +91,7 @@ async def test_pending_machines_are_listed_with_their_keys(
     assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]
 
 
-async def test_list_shows_why_a_tpm_certificate_was_rejected(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_list_shows_why_a_tpm_certificate_was_rejected(serve: Serve, controller: ScriptedController) -> None:
     reason = "the issuer 'CN=[/bold]' is not among the trusted CA certificates"
     enrollment = enrollment_pb2.Enrollment(
         name="domains/zone-1/enrollments/tpm-fe",
@@ -110,30 +104,12 @@ async def test_list_shows_why_a_tpm_certificate_was_rejected(
     assert f"manufacturer unverified ({reason})" in ran.out
 
 
-async def test_decision_includes_the_machine_and_the_reason(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    controller.on(
-        enrollment_pb2.ApproveEnrollmentRequest,
-        enrollment_pb2.ApproveEnrollmentResponse(receipt=RECEIPT),
-    )
-    controller.on(
-        enrollment_pb2.RejectEnrollmentRequest,
-        enrollment_pb2.RejectEnrollmentResponse(receipt=RECEIPT),
-    )
+async def test_decision_includes_the_machine_and_the_reason(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(enrollment_pb2.ApproveEnrollmentRequest, enrollment_pb2.ApproveEnrollmentResponse(receipt=RECEIPT))
+    controller.on(enrollment_pb2.RejectEnrollmentRequest, enrollment_pb2.RejectEnrollmentResponse(receipt=RECEIPT))
     server = await serve(controller)
     for verb in ("approve", "reject"):
-        ran = await ctl(
-            "pki",
-            verb,
-            "zone-1/edge-7",
-            "--reason",
-            "seen",
-            "--etag",
-            "e1",
-            "--server",
-            server,
-        )
+        ran = await ctl("pki", verb, "zone-1/edge-7", "--reason", "seen", "--etag", "e1", "--server", server)
         assert ran.exit_code == ExitCode.OK, ran.err
     for kind in (enrollment_pb2.ApproveEnrollmentRequest, enrollment_pb2.RejectEnrollmentRequest):
         (request,) = controller.requests(kind)

@@ -46,9 +46,7 @@ def declared(name: str = "base", **spec: object) -> dict[str, object]:
 async def test_a_policy_document_replaces_the_whole_spec(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
-    controller.on(
-        policy_pb2.GetPolicyRequest, policy(priority=5, components=app(configuration={"tls": 1}))
-    )
+    controller.on(policy_pb2.GetPolicyRequest, policy(priority=5, components=app(configuration={"tls": 1})))
     controller.on(policy_pb2.PreviewPolicyRequest, policy_pb2.PreviewPolicyResponse())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     spec = {"components": {"app": {"configuration": {"tls": True}}}, "strategy": {}}
@@ -62,9 +60,7 @@ async def test_a_policy_document_replaces_the_whole_spec(
         "~ policy a1/base",
     ]
     (request,) = controller.requests(policy_pb2.UpdatePolicyRequest)
-    assert request.policy == policy_pb2.Policy(
-        name="domains/a1/policies/base", etag="etag of base", spec=spec
-    )
+    assert request.policy == policy_pb2.Policy(name="domains/a1/policies/base", etag="etag of base", spec=spec)
     assert request.update_mask.paths == ["spec"]
 
 
@@ -73,25 +69,15 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
 ) -> None:
     constraints = {"min_battery_pct": 20, "requires_online": True}
     node = node_pb2.Node(
-        name="nodes/n1",
-        spec={"zone": "north", "tags": ["lab"]},
-        desired_state={"constraints": constraints},
+        name="nodes/n1", spec={"zone": "north", "tags": ["lab"]}, desired_state={"constraints": constraints}
     )
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=RECEIPT))
-    document = {
-        "name": "n1",
-        "spec": {"tags": None},
-        "desiredState": {"constraints": {"minBatteryPct": 30}},
-    }
-    await ctl(
-        "apply", "-f", written(tmp_path, {"node": document}), "--server", await serve(controller)
-    )
+    document = {"name": "n1", "spec": {"tags": None}, "desiredState": {"constraints": {"minBatteryPct": 30}}}
+    await ctl("apply", "-f", written(tmp_path, {"node": document}), "--server", await serve(controller))
     (request,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert request.update_mask.paths == ["desired_state.constraints.min_battery_pct", "spec.tags"]
-    assert request.node.desired_state.constraints == node_pb2.Constraints(
-        min_battery_pct=30, requires_online=True
-    )
+    assert request.node.desired_state.constraints == node_pb2.Constraints(min_battery_pct=30, requires_online=True)
     assert not request.node.spec.tags
 
 
@@ -99,9 +85,7 @@ def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: P
     written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
     _, (declaration,) = read_declarations([tmp_path])
     current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_successions": [b"a", b"b"]})
-    assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(
-        pin_successions=[b"a", b"b"]
-    )
+    assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(pin_successions=[b"a", b"b"])
 
 
 async def test_applying_the_output_of_get_changes_nothing(
@@ -173,9 +157,7 @@ async def test_domains_are_created_under_their_parents_and_before_their_resource
     for request in requests:
         request.request_id = ""
     assert requests == [
-        domain_pb2.CreateDomainRequest(
-            domain_id="region", spec={"parent": "global", "labels": labels}
-        ),
+        domain_pb2.CreateDomainRequest(domain_id="region", spec={"parent": "global", "labels": labels}),
         domain_pb2.CreateDomainRequest(domain_id="a1", spec={"parent": "region", "labels": labels}),
         policy_pb2.CreatePolicyRequest(domain="a1", policy_id="base", spec={"labels": labels}),
         node_pb2.CreateNodeRequest(
@@ -190,9 +172,7 @@ async def test_resources_of_another_owner_are_changed_only_on_request(
     present = policy(version="v1", labels={OWNER_LABEL: "core", "a": "b"})
     controller.on(policy_pb2.GetPolicyRequest, present)
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
-    controller.on(
-        rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout={"complete": True})
-    )
+    controller.on(rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout={"complete": True}))
     address = await serve(controller)
     unchanged = written(tmp_path, declared(version="v1", labels={"a": "b"}))
     assert (await ctl("diff", "-f", unchanged, "--server", address)).exit_code == ExitCode.OK
@@ -237,10 +217,7 @@ async def test_a_node_in_another_domain_is_not_moved(
 
 
 async def test_terminal_prompts_before_the_first_change(
-    serve: Serve,
-    controller: ScriptedController,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    serve: Serve, controller: ScriptedController, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
@@ -262,22 +239,13 @@ async def test_terminal_prompts_before_the_first_change(
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (
-            "policy: {name: a1/base, spec: {versoin: 1}}",
-            "document 1: policy: unknown field spec.versoin",
-        ),
+        ("policy: {name: a1/base, spec: {versoin: 1}}", "document 1: policy: unknown field spec.versoin"),
         ("owner: a\n---\nnode: {name: a/b/c}", "document 2: node.name: 'a/b/c' is"),
-        (
-            "policies: []",
-            "document 1: the document does not declare exactly one resource .*keys: policies",
-        ),
+        ("policies: []", "document 1: the document does not declare exactly one resource .*keys: policies"),
         ("- 1", "document 1: the document is not a mapping"),
         ("owner: [a]", "document 1: owner must be a non-empty string"),
         ("owner: a\n---\nowner: b", r"multiple owners: a \(.*document 1\), b \(.*document 2\)"),
-        (
-            "node: {name: n1}\n---\nnode: {name: nodes/n1}",
-            "document 2: nodes/n1 is already declared in .*1",
-        ),
+        ("node: {name: n1}\n---\nnode: {name: nodes/n1}", "document 2: nodes/n1 is already declared in .*1"),
         (
             "node: {name: n1, desiredState: {configuration: {key: !secret x}}}",
             "document 1: node.desiredState.configuration.key is a plaintext secret",

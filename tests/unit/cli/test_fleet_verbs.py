@@ -26,9 +26,7 @@ RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "
 NODE = node_pb2.Node(name="nodes/n1", id="n1", domain="a1", etag="e2")
 
 
-async def test_pages_are_joined_and_filters_are_sent(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_pages_are_joined_and_filters_are_sent(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         node_pb2.ListNodesRequest,
         node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")], next_page_token="t1"),
@@ -69,9 +67,7 @@ async def test_repeated_page_token_does_not_cause_an_infinite_loop(
 async def test_flags_override_the_file_when_creating_a_node(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
-    controller.on(
-        node_pb2.CreateNodeRequest, node_pb2.CreateNodeResponse(node=NODE, receipt=RECEIPT)
-    )
+    controller.on(node_pb2.CreateNodeRequest, node_pb2.CreateNodeResponse(node=NODE, receipt=RECEIPT))
     file = tmp_path / "node.yaml"
     file.write_text(
         "id: n1\ndomain: a1\nspec: {kind: NODE_KIND_EDGE, zone: north, labels: {a: '1'}, tags: [x]}\n"
@@ -106,25 +102,15 @@ async def test_file_for_another_resource_is_rejected(
 async def test_set_node_lists_changed_fields_in_the_update_mask(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
-    controller.on(
-        node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT)
-    )
+    controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
     await ctl("set", "node", "n1", "--zone", "north", "--etag", "e1", "--server", address)
     file = tmp_path / "node.json"
     file.write_text(json.dumps({"node": {"id": "n1", "etag": "e9", "spec": {"zone": "west"}}}))
     await ctl("set", "node", "n1", "-f", str(file), "--server", address)
     flags, whole = controller.requests(node_pb2.UpdateNodeRequest)
-    assert (flags.node.name, list(flags.update_mask.paths), flags.node.etag) == (
-        "nodes/n1",
-        ["spec.zone"],
-        "e1",
-    )
-    assert (list(whole.update_mask.paths), whole.node.etag, whole.node.spec.zone) == (
-        ["spec"],
-        "e9",
-        "west",
-    )
+    assert (flags.node.name, list(flags.update_mask.paths), flags.node.etag) == ("nodes/n1", ["spec.zone"], "e1")
+    assert (list(whole.update_mask.paths), whole.node.etag, whole.node.spec.zone) == (["spec"], "e9", "west")
     nothing = await ctl("set", "node", "n1", "--server", address)
     assert nothing.exit_code == ExitCode.USAGE
 
@@ -136,9 +122,7 @@ async def test_a_printed_node_is_set_with_its_desired_state(
     held.desired_state.components["app"].target_version = "v1"
     held.lifecycle.state = "active"
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
-    controller.on(
-        node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT)
-    )
+    controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
     printed = await ctl("get", "node", "n1", "-o", "yaml", "--server", address)
     file = tmp_path / "node.yaml"
@@ -147,19 +131,14 @@ async def test_a_printed_node_is_set_with_its_desired_state(
     assert ran.out.startswith("node n1 changed: spec, desired state")
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert list(sent.update_mask.paths) == ["spec", "desired_state"]
-    assert sent.node == node_pb2.Node(
-        name="nodes/n1", etag="e1", spec=held.spec, desired_state=held.desired_state
-    )
+    assert sent.node == node_pb2.Node(name="nodes/n1", etag="e1", spec=held.spec, desired_state=held.desired_state)
 
 
 async def test_set_domain_lists_changed_fields_in_the_update_mask(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = domain_pb2.Domain(id="a3")
-    controller.on(
-        domain_pb2.UpdateDomainRequest,
-        domain_pb2.UpdateDomainResponse(domain=held, receipt=RECEIPT),
-    )
+    controller.on(domain_pb2.UpdateDomainRequest, domain_pb2.UpdateDomainResponse(domain=held, receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl(
         "set", "domain", "a3", "--kind", "edge_zone", "--label", "a=1", "--etag", "e1",
@@ -172,15 +151,8 @@ async def test_set_domain_lists_changed_fields_in_the_update_mask(
     flags, whole = controller.requests(domain_pb2.UpdateDomainRequest)
     assert (flags.domain.name, flags.domain.etag, flags.request_id) == ("domains/a3", "e1", "r1")
     assert sorted(flags.update_mask.paths) == ["spec.kind", "spec.labels"]
-    assert (flags.domain.spec.kind, flags.domain.spec.labels["a"]) == (
-        domain_pb2.DOMAIN_KIND_EDGE_ZONE,
-        "1",
-    )
-    assert (whole.domain.name, list(whole.update_mask.paths), whole.domain.etag) == (
-        "domains/a3",
-        ["spec"],
-        "e9",
-    )
+    assert (flags.domain.spec.kind, flags.domain.spec.labels["a"]) == (domain_pb2.DOMAIN_KIND_EDGE_ZONE, "1")
+    assert (whole.domain.name, list(whole.update_mask.paths), whole.domain.etag) == ("domains/a3", ["spec"], "e9")
     assert whole.domain.spec.display_name == "Zone A3"
     both = await ctl("set", "domain", "a3", "--tag", "x", "-f", str(file), "--server", address)
     assert both.exit_code == ExitCode.OK
@@ -241,14 +213,9 @@ async def test_desired_state_update_preserves_other_fields_and_uses_an_etag(
 ) -> None:
     held = node_pb2.Node(id="n1", etag="e1")
     held.desired_state.policy = "base"
-    held.desired_state.components["app"].configuration.update(
-        {"stir": {"mode": "observe", "level": 3}}
-    )
+    held.desired_state.components["app"].configuration.update({"stir": {"mode": "observe", "level": 3}})
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
-    controller.on(
-        node_pb2.UpdateNodeRequest,
-        node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT),
-    )
+    controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl(
         "set", "desired-state", "n1", "--version", "app=2.1.0", "--config", "app:stir.mode=enforce",
@@ -256,25 +223,15 @@ async def test_desired_state_update_preserves_other_fields_and_uses_an_etag(
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
-    assert sorted(sent.update_mask.paths) == [
-        "desired_state.components",
-        "desired_state.constraints.requires_online",
-    ]
+    assert sorted(sent.update_mask.paths) == ["desired_state.components", "desired_state.constraints.requires_online"]
     assert MessageToDict(sent.node.desired_state) == {
-        "components": {
-            "app": {
-                "targetVersion": "2.1.0",
-                "configuration": {"stir": {"mode": "enforce", "level": 3.0}},
-            }
-        },
+        "components": {"app": {"targetVersion": "2.1.0", "configuration": {"stir": {"mode": "enforce", "level": 3.0}}}},
         "constraints": {"requiresOnline": True},
     }
     assert sent.node.etag == "e1"
 
 
-async def test_only_the_specified_component_versions_change(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_only_the_specified_component_versions_change(serve: Serve, controller: ScriptedController) -> None:
     held = node_pb2.Node(id="n1", etag="e1")
     for name, version in {"agent": "1.4", "firmware": "7", "modem": "3"}.items():
         held.desired_state.components[name].target_version = version
@@ -298,30 +255,16 @@ async def test_document_update_is_retried_after_a_concurrent_write(
     monkeypatch.setattr(requests, "ATTEMPT_INTERVAL_S", 0)
     first, second = node_pb2.Node(id="n1", etag="e1"), node_pb2.Node(id="n1", etag="e2")
     second.desired_state.components["app"].configuration.update({"by": "others"})
-    controller.on(
-        node_pb2.GetNodeRequest,
-        *(node_pb2.GetNodeResponse(node=each) for each in (first, second)),
-    )
+    controller.on(node_pb2.GetNodeRequest, *(node_pb2.GetNodeResponse(node=each) for each in (first, second)))
     changed = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
     done = node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT)
     controller.on(node_pb2.UpdateNodeRequest, changed, done)
-    change = (
-        "set",
-        "desired-state",
-        "n1",
-        "--config",
-        "app:a=1",
-        "--server",
-        await serve(controller),
-    )
+    change = ("set", "desired-state", "n1", "--config", "app:a=1", "--server", await serve(controller))
     ran = await ctl(*change)
     assert ran.exit_code == ExitCode.OK, ran.err
     refused, made = controller.requests(node_pb2.UpdateNodeRequest)
     assert (refused.node.etag, made.node.etag) == ("e1", "e2")
-    assert MessageToDict(made.node.desired_state.components["app"].configuration) == {
-        "by": "others",
-        "a": 1.0,
-    }
+    assert MessageToDict(made.node.desired_state.components["app"].configuration) == {"by": "others", "a": 1.0}
 
     controller.on(node_pb2.UpdateNodeRequest, changed)
     assert (await ctl(*change, "--etag", "e1")).exit_code == ExitCode.CONFLICT
@@ -338,21 +281,14 @@ async def test_a_retried_write_keeps_the_document_from_stdin(
     changed = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
     controller.on(node_pb2.UpdateNodeRequest, changed, node_pb2.UpdateNodeResponse(node=NODE))
 
-    await ctl(
-        "set", "desired-state", "n1", "--config-file", "app=-", "--server", await serve(controller)
-    )
+    await ctl("set", "desired-state", "n1", "--config-file", "app=-", "--server", await serve(controller))
 
     _, retry = controller.requests(node_pb2.UpdateNodeRequest)
     assert MessageToDict(retry.node.desired_state.components["app"].configuration) == {"a": 1}
 
 
-async def test_empty_replacement_clears_the_desired_state(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    controller.on(
-        node_pb2.UpdateNodeRequest,
-        node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT),
-    )
+async def test_empty_replacement_clears_the_desired_state(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl("set", "desired-state", "n1", "--replace", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -361,24 +297,18 @@ async def test_empty_replacement_clears_the_desired_state(
     assert not sent.node.desired_state.ListFields()
 
 
-async def test_desired_state_update_without_values_is_rejected(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_desired_state_update_without_values_is_rejected(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=NODE))
     ran = await ctl("set", "desired-state", "n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.USAGE
     assert controller.requests(node_pb2.UpdateNodeRequest) == []
 
 
-async def test_a_node_is_moved_and_deleted_with_a_reason(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_node_is_moved_and_deleted_with_a_reason(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.MoveNodeRequest, node_pb2.MoveNodeResponse(node=NODE, receipt=RECEIPT))
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse(receipt=RECEIPT))
     address = await serve(controller)
-    moved = await ctl(
-        "set", "placement", "n1", "--domain", "a1", "--reason", "rewired", "--server", address
-    )
+    moved = await ctl("set", "placement", "n1", "--domain", "a1", "--reason", "rewired", "--server", address)
     gone = await ctl("delete", "node", "nodes/n1", "--reason", "scrapped", "--server", address)
     assert "moved to a1" in moved.out
     assert gone.exit_code == ExitCode.OK
@@ -386,42 +316,29 @@ async def test_a_node_is_moved_and_deleted_with_a_reason(
     assert controller.requests(node_pb2.DeleteNodeRequest)[0].name == "nodes/n1"
 
 
-async def test_unconfirmed_and_duplicate_writes_are_reported(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    receipt = WriteReceipt(
-        domain="a1", controller="a1-control", unconfirmed=True, repeated_request=True
-    )
+async def test_unconfirmed_and_duplicate_writes_are_reported(serve: Serve, controller: ScriptedController) -> None:
+    receipt = WriteReceipt(domain="a1", controller="a1-control", unconfirmed=True, repeated_request=True)
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse(receipt=receipt))
     ran = await ctl("delete", "node", "n1", "--server", await serve(controller))
     assert "autonomously; the write is unconfirmed" in ran.err
     assert "was already applied" in ran.err
 
 
-async def test_validate_only_reports_that_nothing_was_written(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_validate_only_reports_that_nothing_was_written(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse())
     ran = await ctl("delete", "node", "n1", "--dry-run", "--server", await serve(controller))
     assert "nothing was written" in ran.out
     assert controller.requests(node_pb2.DeleteNodeRequest)[0].validate_only
 
 
-async def test_a_domain_needs_an_id_and_a_parent(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_domain_needs_an_id_and_a_parent(serve: Serve, controller: ScriptedController) -> None:
     made = domain_pb2.Domain(id="a3", etag="e")
-    controller.on(
-        domain_pb2.CreateDomainRequest,
-        domain_pb2.CreateDomainResponse(domain=made, receipt=RECEIPT),
-    )
+    controller.on(domain_pb2.CreateDomainRequest, domain_pb2.CreateDomainResponse(domain=made, receipt=RECEIPT))
     address = await serve(controller)
     no_parent = await ctl("create", "domain", "a3", "--server", address)
     assert no_parent.exit_code == ExitCode.USAGE
     assert "requires a parent" in no_parent.err
-    ran = await ctl(
-        "create", "domain", "a3", "--parent", "region-a", "--kind", "edge_zone", "--server", address
-    )
+    ran = await ctl("create", "domain", "a3", "--parent", "region-a", "--kind", "edge_zone", "--server", address)
     assert ran.exit_code == ExitCode.OK
     (sent,) = controller.requests(domain_pb2.CreateDomainRequest)
     assert (sent.spec.parent, sent.spec.kind) == ("region-a", domain_pb2.DOMAIN_KIND_EDGE_ZONE)
@@ -429,11 +346,7 @@ async def test_a_domain_needs_an_id_and_a_parent(
 
 @pytest.mark.parametrize(
     ("verb", "name", "kind"),
-    [
-        ("policy", "nodes/m0", "node"),
-        ("policy", "domains/a1", "domain"),
-        ("node", "domains/a1", "domain"),
-    ],
+    [("policy", "nodes/m0", "node"), ("policy", "domains/a1", "domain"), ("node", "domains/a1", "domain")],
 )
 async def test_resource_name_of_another_kind_is_detected(verb: str, name: str, kind: str) -> None:
     ran = await ctl("get", verb, name, "--server", "127.0.0.1:1")
@@ -443,18 +356,14 @@ async def test_resource_name_of_another_kind_is_detected(verb: str, name: str, k
 
 async def test_observations_are_listed(serve: Serve, controller: ScriptedController) -> None:
     seen = history_pb2.NodeEvent(aspect="inventory", document={"kernel": "Linux"})
-    controller.on(
-        node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": seen}])
-    )
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": seen}]))
     ran = await ctl("get", "observations", "n1", "--server", await serve(controller))
     assert "kernel=Linux" in ran.out
     (asked,) = controller.requests(node_pb2.ListEventsRequest)
     assert "inventory" in asked.aspects
 
 
-async def test_durability_timeout_exits_with_code_7(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_durability_timeout_exits_with_code_7(serve: Serve, controller: ScriptedController) -> None:
     late = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1"])
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=late))
     write = ("set", "node", "n1", "--zone", "north", "--server", await serve(controller))
@@ -470,9 +379,7 @@ async def test_durability_timeout_exits_with_code_7(
     assert (await ctl(*write)).exit_code == ExitCode.OK
 
 
-async def test_validate_only_does_not_wait_for_durability(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_validate_only_does_not_wait_for_durability(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=WriteReceipt()))
     ran = await ctl(
         "set", "node", "n1", "--zone", "north", "--wait-durable", "global", "--dry-run",
@@ -489,8 +396,6 @@ def test_every_verb_that_waits_for_durability_reports_a_timeout() -> None:
             else:
                 yield command
 
-    waiting = [
-        each for each in verbs(program) if "durable_at" in {param.name for param in each.params}
-    ]
+    waiting = [each for each in verbs(program) if "durable_at" in {param.name for param in each.params}]
     assert len(waiting) > 20
     assert all(isinstance(each, Verb) for each in waiting)

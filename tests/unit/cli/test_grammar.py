@@ -80,9 +80,7 @@ def test_global_options_have_the_same_meaning_in_every_command() -> None:
 
 def test_options_of_a_command_have_distinct_parameter_names() -> None:
     assert not [
-        path
-        for path, command in COMMANDS.items()
-        if len({each.name for each in command.params}) < len(command.params)
+        path for path, command in COMMANDS.items() if len({each.name for each in command.params}) < len(command.params)
     ]
 
 
@@ -132,10 +130,7 @@ async def test_an_option_is_suggested_only_where_it_exists() -> None:
         ("create backup", "Use: souverixctl backup create"),
         ("remove node n1 --dry-run", "Use: souverixctl delete node n1 --dry-run"),
         ("watch nodes", "Use: souverixctl get nodes -w"),
-        (
-            "wait node n1 --for mode=LIVE --timeout 30s",
-            "use --wait-timeout to limit the wait (currently 5m)",
-        ),
+        ("wait node n1 --for mode=LIVE --timeout 30s", "use --wait-timeout to limit the wait (currently 5m)"),
     ],
 )
 async def test_kubectl_syntax_suggests_the_souverixctl_equivalent(guess: str, hint: str) -> None:

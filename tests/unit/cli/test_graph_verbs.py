@@ -34,9 +34,7 @@ def answer() -> graph_pb2.GetGraphResponse:
     return graph_pb2.GetGraphResponse(
         vertices=[
             graph_pb2.Vertex(
-                name="domains/a1",
-                kind=graph_pb2.VERTEX_KIND_DOMAIN,
-                domain_kind=domain_pb2.DOMAIN_KIND_EDGE_ZONE,
+                name="domains/a1", kind=graph_pb2.VERTEX_KIND_DOMAIN, domain_kind=domain_pb2.DOMAIN_KIND_EDGE_ZONE
             ),
             graph_pb2.Vertex(
                 name="nodes/n1",
@@ -46,10 +44,7 @@ def answer() -> graph_pb2.GetGraphResponse:
                 mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE,
             ),
             graph_pb2.Vertex(
-                name="nodes/n2",
-                kind=graph_pb2.VERTEX_KIND_RELAY,
-                distance=1,
-                unreachable_since_time=Timestamp(),
+                name="nodes/n2", kind=graph_pb2.VERTEX_KIND_RELAY, distance=1, unreachable_since_time=Timestamp()
             ),
         ],
         edges=[
@@ -84,9 +79,7 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
     assert request.direction == graph_pb2.EDGE_DIRECTION_OUT
 
 
-async def test_bare_name_resolves_to_a_domain_before_a_node(
-    controller: ScriptedController, serve: Serve
-) -> None:
+async def test_bare_name_resolves_to_a_domain_before_a_node(controller: ScriptedController, serve: Serve) -> None:
     missing = Fail(grpc.StatusCode.NOT_FOUND, reason="NOT_FOUND")
     controller.on(graph_pb2.GetGraphRequest, missing, answer())
     ran = await ctl("get", "graph", "n1", "--server", await serve(controller))
@@ -95,9 +88,7 @@ async def test_bare_name_resolves_to_a_domain_before_a_node(
     assert roots == ["domains/n1", "nodes/n1"]
 
 
-async def test_pages_are_joined_up_to_the_limit(
-    controller: ScriptedController, serve: Serve
-) -> None:
+async def test_pages_are_joined_up_to_the_limit(controller: ScriptedController, serve: Serve) -> None:
     first, second = answer(), answer()
     del first.vertices[2:]
     del first.edges[1:]
@@ -148,9 +139,7 @@ def _level(token: str) -> graph_pb2.WatchGraphResponse:
     return _step(bookmark=graph_pb2.GraphBookmark(resume_token=token))
 
 
-async def test_a_watch_draws_the_graph_and_then_each_change(
-    controller: ScriptedController, serve: Serve
-) -> None:
+async def test_a_watch_draws_the_graph_and_then_each_change(controller: ScriptedController, serve: Serve) -> None:
     drawn, again = answer(), answer()
     healed = edge("nodes/n1", "nodes/n2", "SIGNALING", "OK")
     controller.on(graph_pb2.GetGraphRequest, answer())
@@ -193,14 +182,10 @@ async def test_dot_output_cannot_be_watched(controller: ScriptedController, serv
     assert ran.exit_code == ExitCode.USAGE
 
 
-async def test_impact_lists_the_affected_vertices(
-    controller: ScriptedController, serve: Serve
-) -> None:
+async def test_impact_lists_the_affected_vertices(controller: ScriptedController, serve: Serve) -> None:
     impact = graph_impact()
     controller.on(graph_pb2.GetImpactRequest, impact)
-    ran = await ctl(
-        "get", "impact", "nodes/r1", "--type", "control", "--server", await serve(controller)
-    )
+    ran = await ctl("get", "impact", "nodes/r1", "--type", "control", "--server", await serve(controller))
     assert re.search(r"nodes/n1 +CONTROL +yes +1 +nodes/r1 +0 +2", ran.out)
     (request,) = controller.requests(graph_pb2.GetImpactRequest)
     assert (request.vertex, list(request.edge_types)) == ("nodes/r1", [graph_pb2.EDGE_TYPE_CONTROL])
@@ -233,9 +218,7 @@ def declared() -> graph_pb2.Relationship:
         id="r1",
         domain="a1",
         etag="e1",
-        spec=graph_pb2.RelationshipSpec(
-            from_node="n1", to_domain="c1", type=graph_pb2.EDGE_TYPE_MEMBER, tags=["t"]
-        ),
+        spec=graph_pb2.RelationshipSpec(from_node="n1", to_domain="c1", type=graph_pb2.EDGE_TYPE_MEMBER, tags=["t"]),
     )
 
 
@@ -258,17 +241,13 @@ async def test_a_relationship_is_created_between_nodes_and_domains(
     assert request.request_id
 
 
-async def test_update_mask_lists_the_changed_fields(
-    controller: ScriptedController, serve: Serve
-) -> None:
+async def test_update_mask_lists_the_changed_fields(controller: ScriptedController, serve: Serve) -> None:
     controller.on(
         graph_pb2.UpdateRelationshipRequest,
         graph_pb2.UpdateRelationshipResponse(relationship=declared(), receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl(
-        "set", "relationship", "a1/r1", "--description", "", "--etag", "e0", "--server", address
-    )
+    ran = await ctl("set", "relationship", "a1/r1", "--description", "", "--etag", "e0", "--server", address)
     assert ran.exit_code == ExitCode.OK
     (request,) = controller.requests(graph_pb2.UpdateRelationshipRequest)
     assert request.relationship.name == "domains/a1/relationships/r1"
@@ -280,13 +259,8 @@ async def test_update_mask_lists_the_changed_fields(
     assert ran.exit_code == ExitCode.USAGE
 
 
-async def test_relationships_are_listed_watched_and_deleted(
-    controller: ScriptedController, serve: Serve
-) -> None:
-    controller.on(
-        graph_pb2.ListRelationshipsRequest,
-        graph_pb2.ListRelationshipsResponse(relationships=[declared()]),
-    )
+async def test_relationships_are_listed_watched_and_deleted(controller: ScriptedController, serve: Serve) -> None:
+    controller.on(graph_pb2.ListRelationshipsRequest, graph_pb2.ListRelationshipsResponse(relationships=[declared()]))
     controller.on(
         graph_pb2.WatchRelationshipsRequest,
         [
@@ -295,17 +269,12 @@ async def test_relationships_are_listed_watched_and_deleted(
             Fail(grpc.StatusCode.PERMISSION_DENIED),
         ],
     )
-    controller.on(
-        graph_pb2.DeleteRelationshipRequest, graph_pb2.DeleteRelationshipResponse(receipt=RECEIPT)
-    )
+    controller.on(graph_pb2.DeleteRelationshipRequest, graph_pb2.DeleteRelationshipResponse(receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl("get", "relationships", "--at", "n1", "--type", "member", "--server", address)
     assert re.search(r"a1/r1 +n1 +domains/c1 +MEMBER", ran.out)
     (request,) = controller.requests(graph_pb2.ListRelationshipsRequest)
-    assert (request.vertex, list(request.types)) == (
-        "nodes/n1",
-        [graph_pb2.EDGE_TYPE_MEMBER],
-    )
+    assert (request.vertex, list(request.types)) == ("nodes/n1", [graph_pb2.EDGE_TYPE_MEMBER])
     ran = await ctl("get", "relationships", "-w", "--server", address)
     assert re.search("n1 +domains/c1 +MEMBER", ran.out)
     assert re.search("removed +a1/r1", ran.out)

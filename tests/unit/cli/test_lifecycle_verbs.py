@@ -12,15 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.formatting import enum_field_name
-from souverix.v1 import (
-    connectivity_pb2,
-    domain_pb2,
-    drift_pb2,
-    history_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    observation_pb2,
-)
+from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, history_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
@@ -40,9 +32,7 @@ def moved(phase: str, state: str = "") -> node_pb2.TransitionNodeResponse:
     return node_pb2.TransitionNodeResponse(node=node, receipt=RECEIPT)
 
 
-async def test_maintenance_is_entered_with_an_end_time(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_maintenance_is_entered_with_an_end_time(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.TransitionNodeRequest, moved("UPDATING", "MAINTENANCE_SCHEDULED"))
     ran = await ctl(
         "set", "lifecycle", "n1", "enter-maintenance", "--duration", "4h", "--reason", "new fan",
@@ -56,31 +46,18 @@ async def test_maintenance_is_entered_with_an_end_time(
     assert request.request_id
 
 
-async def test_a_checklist_step_and_new_hardware_are_sent(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_checklist_step_and_new_hardware_are_sent(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.TransitionNodeRequest, moved("PROVISIONING"))
     address = await serve(controller)
     await ctl(
         "set", "lifecycle", "n1", "confirm-decommission-step", "--step", "data-exported", "--server", address,
     )  # fmt: skip
-    await ctl(
-        "set",
-        "lifecycle",
-        "n1",
-        "replace-hardware",
-        "--hardware-serial",
-        "HW-2",
-        "--server",
-        address,
-    )
+    await ctl("set", "lifecycle", "n1", "replace-hardware", "--hardware-serial", "HW-2", "--server", address)
     step, hardware = controller.requests(node_pb2.TransitionNodeRequest)
     assert step.step == lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
     assert not step.HasField("hardware")
     assert hardware.hardware.serial == "HW-2"
-    both = await ctl(
-        "set", "lifecycle", "n1", "quarantine", "--duration", "4h", "--exit-condition", "x"
-    )
+    both = await ctl("set", "lifecycle", "n1", "quarantine", "--duration", "4h", "--exit-condition", "x")
     assert both.exit_code == ExitCode.USAGE
     assert "--duration and --exit-condition" in both.err
 
@@ -107,9 +84,7 @@ async def test_bulk_transition_applies_to_matching_nodes_and_lists_rejections(
     assert first.request_id != second.request_id
 
 
-async def test_rejection_shows_the_allowed_transitions(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_rejection_shows_the_allowed_transitions(serve: Serve, controller: ScriptedController) -> None:
     refused = Fail(
         grpc.StatusCode.FAILED_PRECONDITION,
         "ACTIVATE is not allowed from PROVISIONING",
@@ -124,9 +99,7 @@ async def test_rejection_shows_the_allowed_transitions(
     assert unheard.exit_code == ExitCode.USAGE
 
 
-def transition(
-    aspect: str, body: Message, age_s: int, principal: str = ""
-) -> history_pb2.TimelineEvent:
+def transition(aspect: str, body: Message, age_s: int, principal: str = "") -> history_pb2.TimelineEvent:
     event = history_pb2.NodeEvent(aspect=aspect, write_time=ago(age_s), principal=principal)
     event.document.update(MessageToDict(body, preserving_proto_field_name=True))
     kind, field = {
@@ -143,9 +116,7 @@ def transition(
     )
 
 
-async def test_histories_are_shown_oldest_first(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_histories_are_shown_oldest_first(serve: Serve, controller: ScriptedController) -> None:
     lost = connectivity_pb2.LinkState(
         mode=AUTONOMOUS,
         previous_mode=LIVE,
@@ -176,27 +147,17 @@ async def test_histories_are_shown_oldest_first(
     for shown in ("connection_lost", "45ms", "limit 10 s", "user:alice", "1/4", "GRACEFUL"):
         assert shown in both
     assert both.splitlines()[4].split()[:3] == ["10m", "-", "LIVE"]
-    assert (
-        await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)
-    ).exit_code == 0
+    assert (await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)).exit_code == 0
     asked = controller.requests(node_pb2.ListEventsRequest)
     assert [list(each.kinds) for each in asked] == [
-        [
-            history_pb2.EVENT_KIND_PHASE,
-            history_pb2.EVENT_KIND_CONNECTIVITY,
-            history_pb2.EVENT_KIND_LOCAL,
-        ],
+        [history_pb2.EVENT_KIND_PHASE, history_pb2.EVENT_KIND_CONNECTIVITY, history_pb2.EVENT_KIND_LOCAL],
         [history_pb2.EVENT_KIND_CONNECTIVITY],
     ]
-    document = json.loads(
-        (await ctl("get", "history", "n1", "-o", "json", "--server", address)).out
-    )
+    document = json.loads((await ctl("get", "history", "n1", "-o", "json", "--server", address)).out)
     assert document["events"][1]["record"]["document"]["reason"] == "connection_lost"
 
 
-async def test_node_events_are_shown_with_node_timestamps(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controller: ScriptedController) -> None:
     told = observation_pb2.LocalEvent(
         event_time=ago(7200),
         program="backup",
@@ -209,17 +170,7 @@ async def test_node_events_are_shown_with_node_timestamps(
     controller.on(node_pb2.ListEventsRequest, reply)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
     address = await serve(controller)
-    command = (
-        "get",
-        "history",
-        "n1",
-        "--type",
-        "events",
-        "--severity",
-        "warning",
-        "--server",
-        address,
-    )
+    command = ("get", "history", "n1", "--type", "events", "--severity", "warning", "--server", address)
     shown = (await ctl(*command)).out.splitlines()[1]
     assert shown.split() == [
         "2h", "ERROR", "backup_failed", "no", "space", "left", "size_gb=3", "backup",
@@ -230,19 +181,12 @@ async def test_node_events_are_shown_with_node_timestamps(
     assert "ERROR backup: backup_failed no space left" in timeline
 
 
-async def test_the_overview_counts_by_mode_phase_and_drift(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_the_overview_counts_by_mode_phase_and_drift(serve: Serve, controller: ScriptedController) -> None:
     summary = domain_pb2.DomainSummary(
         subtree_node_count=51,
-        modes=[
-            domain_pb2.ModeCount(node_count=3),
-            domain_pb2.ModeCount(mode=LIVE, node_count=48),
-        ],
+        modes=[domain_pb2.ModeCount(node_count=3), domain_pb2.ModeCount(mode=LIVE, node_count=48)],
         phases=[domain_pb2.PhaseCount(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE, node_count=51)],
-        versions=domain_pb2.Distribution(
-            values=[domain_pb2.ValueCount(value="1.4.7", node_count=40)]
-        ),
+        versions=domain_pb2.Distribution(values=[domain_pb2.ValueCount(value="1.4.7", node_count=40)]),
         drift=drift_pb2.DriftSums(drifting_node_count=7, drifting_object_count=9),
     )
     domain = domain_pb2.Domain(id="region-a", summary=summary, controller_mode=AUTONOMOUS)
@@ -250,15 +194,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(
     reply.read_model.pending_node_count = 5
     controller.on(domain_pb2.ListDomainsRequest, reply)
     ran = await ctl("get", "overview", "region-a", "--server", await serve(controller))
-    for shown in (
-        "region-a",
-        "AUTONOMOUS",
-        "UNKNOWN 3, LIVE 48",
-        "ACTIVE 51",
-        "1.4.7 40",
-        " 7 ",
-        " 9 ",
-    ):
+    for shown in ("region-a", "AUTONOMOUS", "UNKNOWN 3, LIVE 48", "ACTIVE 51", "1.4.7 40", " 7 ", " 9 "):
         assert shown in ran.out
     assert "changes to 5 nodes are not included yet" in ran.err
     (request,) = controller.requests(domain_pb2.ListDomainsRequest)
@@ -269,8 +205,7 @@ async def test_node_of_a_disconnected_controller_is_never_shown_as_live(
     serve: Serve, controller: ScriptedController
 ) -> None:
     known = connectivity_pb2.Connectivity(
-        last_known=connectivity_pb2.LinkState(mode=LIVE, last_seen_time=ago(900)),
-        unreachable_since_time=ago(300),
+        last_known=connectivity_pb2.LinkState(mode=LIVE, last_seen_time=ago(900)), unreachable_since_time=ago(300)
     )
     node = node_pb2.Node(id="n1", connectivity=known)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[node]))

@@ -14,22 +14,10 @@ from souverix.cli.selectors import parse_selector
 from souverix.client.errors import BadInput
 from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import (
-    Answer,
-    Fail,
-    ScriptedController,
-    completions,
-    ctl,
-    verbs_of,
-)
+from tests.unit.cli.scripted import Answer, Fail, ScriptedController, completions, ctl, verbs_of
 
 END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
-LABELS = {
-    "a": {"site": "harbour", "tier": "edge"},
-    "b": {"site": "hill"},
-    "c": {},
-    "d": {"site": ""},
-}
+LABELS = {"a": {"site": "harbour", "tier": "edge"}, "b": {"site": "hill"}, "c": {}, "d": {"site": ""}}
 SELECTIONS = {
     "site=harbour": "a",
     "site == harbour": "a",
@@ -51,9 +39,7 @@ def policy(id: str, **labels: str) -> policy_pb2.Policy:
 @pytest.fixture
 async def address(serve: Serve, controller: ScriptedController) -> str:
     policies = [policy(id, **labels) for id, labels in LABELS.items()]
-    controller.on(
-        policy_pb2.ListPoliciesRequest, policy_pb2.ListPoliciesResponse(policies=policies)
-    )
+    controller.on(policy_pb2.ListPoliciesRequest, policy_pb2.ListPoliciesResponse(policies=policies))
     nodes = [node_pb2.Node(name=f"nodes/{id}", id=id) for id in ("edge-7", "edge-8")]
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
     reply = policy_pb2.WatchPoliciesResponse
@@ -77,8 +63,7 @@ def test_selectors_have_kubectl_semantics(text: str, selected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text",
-    ["", " ", ",", "a,", "=b", "a b", "a in ()", "a in (b", "!a=b", "a=b=c", "a=*", 'a="b"', "a>1"],
+    "text", ["", " ", ",", "a,", "=b", "a b", "a in ()", "a in (b", "!a=b", "a=b=c", "a=*", 'a="b"', "a>1"]
 )
 def test_invalid_or_empty_selector_is_rejected(text: str) -> None:
     with pytest.raises(BadInput, match="invalid label selector"):
@@ -86,18 +71,14 @@ def test_invalid_or_empty_selector_is_rejected(text: str) -> None:
 
 
 async def test_limit_applies_after_the_selector(address: str) -> None:
-    ran = await ctl(
-        "get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address
-    )
+    ran = await ctl("get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address)
     assert ran.out.split() == ["domains/z/policies/b", "domains/z/policies/c"]
     assert "only the first 2" in ran.err
     ran = await ctl("get", "policies", "-l", "tier", "-o", "json", "--server", address)
     assert [each["id"] for each in json.loads(ran.out)["policies"]] == ["a"]
 
 
-async def test_node_selectors_are_evaluated_server_side(
-    address: str, controller: ScriptedController
-) -> None:
+async def test_node_selectors_are_evaluated_server_side(address: str, controller: ScriptedController) -> None:
     selection = ("--filter", "mode = LIVE OR unknown", "-l", "site=harbour")
     ran = await ctl("get", "nodes", *selection, "-o", "name", "--server", address)
     assert ran.out.split() == ["nodes/edge-7", "nodes/edge-8"]
@@ -107,17 +88,12 @@ async def test_node_selectors_are_evaluated_server_side(
 
 async def test_wide_and_csv_add_the_labels(address: str) -> None:
     plain, wide, as_csv = [
-        await ctl("-o", format, "get", "policies", "--server", address)
-        for format in ("table", "wide", "csv")
+        await ctl("-o", format, "get", "policies", "--server", address) for format in ("table", "wide", "csv")
     ]
     assert "site=harbour" not in plain.out
     assert "site=harbour,tier=edge" in wide.out
     first = next(csv.DictReader(as_csv.out.splitlines()))
-    assert (first["POLICY"], first["LABELS"], first["COMPONENTS"]) == (
-        "z/a",
-        "site=harbour,tier=edge",
-        "",
-    )
+    assert (first["POLICY"], first["LABELS"], first["COMPONENTS"]) == ("z/a", "site=harbour,tier=edge", "")
 
 
 async def test_watch_shows_resources_entering_and_leaving_the_selection(address: str) -> None:
@@ -128,9 +104,7 @@ async def test_watch_shows_resources_entering_and_leaving_the_selection(address:
         ["changed", "z/b"],
         ["removed", "z/a"],
     ]
-    ran = await ctl(
-        "get", "policies", "-w", "-l", "site=harbour", "-o", "json", "--server", address
-    )
+    ran = await ctl("get", "policies", "-w", "-l", "site=harbour", "-o", "json", "--server", address)
     assert json.loads(ran.out.splitlines()[-1]) == {"deleted": "domains/z/policies/a"}
 
 
@@ -165,7 +139,4 @@ def test_every_get_supports_formats_and_accepts_or_explains_selector_and_watch()
         flags = {flag: each for each in command.params for flag in each.opts}
         assert {"-l", "-w"} <= flags.keys(), kind
         formats = getattr(flags["-o"].type, "choices", ())
-        assert ("csv" in formats, "name" in formats) == (
-            kind not in downloads,
-            kind not in nameless,
-        ), kind
+        assert ("csv" in formats, "name" in formats) == (kind not in downloads, kind not in nameless), kind

@@ -87,14 +87,7 @@ def test_every_option_documents_its_purpose_and_value() -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    [
-        (),
-        ("get",),
-        ("bogus",),
-        ("get", "nothing"),
-        ("get", "nodes", "--what"),
-        ("-o", "xml", "get", "nodes"),
-    ],
+    [(), ("get",), ("bogus",), ("get", "nothing"), ("get", "nodes", "--what"), ("-o", "xml", "get", "nodes")],
 )
 async def test_usage_errors_are_printed_to_stderr(arguments: tuple[str, ...]) -> None:
     ran = await ctl(*arguments)

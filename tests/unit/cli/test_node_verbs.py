@@ -20,15 +20,11 @@ def known(controller: ScriptedController) -> ScriptedController:
     """A controller that knows one node, with two events."""
     twin = node_pb2.Node(id="n1", name="nodes/n1", domain="edge-a1")
     twin.effective_desired_state.desired_state.components["app"].target_version = "1.4.7"
-    twin.effective_desired_state.decided_by["components.app.target_version"] = (
-        "domains/global/policies/base"
-    )
+    twin.effective_desired_state.decided_by["components.app.target_version"] = "domains/global/policies/base"
     twin.effective_desired_state.desired_state.components["agent"].target_version = "0.3"
     twin.actual_state.components.add(name="app", version="1.4.6")
     twin.drift.state = drift_pb2.DRIFT_STATE_DRIFTING
-    twin.drift.version_drifts.add(
-        component="app", desired="1.4.7", actual="1.4.6", impact="missing_security_patch"
-    )
+    twin.drift.version_drifts.add(component="app", desired="1.4.7", actual="1.4.6", impact="missing_security_patch")
     twin.drift.component_drifts.add(field="components.agent.configuration", desired="sha256:1")
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     event = history_pb2.NodeEvent(
@@ -40,15 +36,12 @@ def known(controller: ScriptedController) -> ScriptedController:
     )
     event.document["reported_version"] = "1.4.6"
     controller.on(
-        node_pb2.ListEventsRequest,
-        node_pb2.ListEventsResponse(events=[{"record": event}], next_page_token="more"),
+        node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": event}], next_page_token="more")
     )
     return controller
 
 
-async def test_node_shows_desired_state_actual_state_and_timeline(
-    serve: Serve, known: ScriptedController
-) -> None:
+async def test_node_shows_desired_state_actual_state_and_timeline(serve: Serve, known: ScriptedController) -> None:
     address = await serve(known)
     ran = await ctl("describe", "node", "n1", "--server", address)
     for shown in (
@@ -58,9 +51,7 @@ async def test_node_shows_desired_state_actual_state_and_timeline(
     ):  # fmt: skip
         assert shown in ran.out
     assert "a larger --events" in ran.err
-    document = json.loads(
-        (await ctl("describe", "node", "n1", "-o", "json", "--server", address)).out
-    )
+    document = json.loads((await ctl("describe", "node", "n1", "-o", "json", "--server", address)).out)
     assert document["node"]["id"] == "n1"
     assert document["events"][0]["record"]["aspect"] == "actual_state"
 
@@ -70,14 +61,9 @@ async def test_components_are_shown_with_their_health_and_last_update(
 ) -> None:
     twin = node_pb2.Node(name="nodes/n1", id="n1")
     gateway = twin.actual_state.components.add(
-        name="gateway",
-        version="2.0.0",
-        health=node_pb2.RUNTIME_HEALTH_DEGRADED,
-        health_reason="disk almost full",
+        name="gateway", version="2.0.0", health=node_pb2.RUNTIME_HEALTH_DEGRADED, health_reason="disk almost full"
     )
-    failed = gateway.updates.add(
-        version="2.0.1", state=node_pb2.UPDATE_STATE_ROLLED_BACK, reason="port 5060 is closed"
-    )
+    failed = gateway.updates.add(version="2.0.1", state=node_pb2.UPDATE_STATE_ROLLED_BACK, reason="port 5060 is closed")
     failed.update_time.FromSeconds(int(time.time()) - 300)
     gateway.updates.add(version="2.0.0", state=node_pb2.UPDATE_STATE_SUCCEEDED)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
@@ -90,9 +76,7 @@ async def test_components_are_shown_with_their_health_and_last_update(
         assert shown in whole.out
 
 
-async def test_software_shows_measurement_and_verification_status(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_software_shows_measurement_and_verification_status(serve: Serve, controller: ScriptedController) -> None:
     twin = node_pb2.Node(name="nodes/n1", id="n1")
     twin.supply_chain.firmware.version = "7"
     twin.supply_chain.components.add(
@@ -110,9 +94,7 @@ async def test_software_shows_measurement_and_verification_status(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     shown = (await ctl("describe", "node", "n1", "--server", await serve(controller))).out
-    assert re.search(
-        r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +not verified: ", shown
-    )
+    assert re.search(r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +not verified: ", shown)
     assert re.search(r"modem +\S* +3\.1 +unknown +UNKNOWN", shown)
     assert re.search(r"the host +firmware +7 +unknown +UNKNOWN", shown)
     assert "modem: not measured" in shown
@@ -122,26 +104,20 @@ async def test_software_shows_measurement_and_verification_status(
 async def test_current_read_during_a_partition_omits_policy_dependent_fields(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    refusal = Fail(
-        grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT"
-    )
+    refusal = Fail(grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT")
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1", domain="edge-a1")])
     controller.on(node_pb2.ListNodesRequest, refusal, reply)
     ran = await ctl("get", "nodes", "--current", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     assert "n1" in ran.out
     assert "DESIRED and DRIFT are omitted: policies of global count" in ran.err
-    masks = [
-        set(request.read_mask.paths) for request in controller.requests(node_pb2.ListNodesRequest)
-    ]
+    masks = [set(request.read_mask.paths) for request in controller.requests(node_pb2.ListNodesRequest)]
     assert masks[0] == set()
     assert {"connectivity", "actual_state"} <= masks[1]
     assert not {"drift", "effective_desired_state"} & masks[1]
 
 
-async def test_past_time_can_be_absolute_or_relative(
-    serve: Serve, known: ScriptedController
-) -> None:
+async def test_past_time_can_be_absolute_or_relative(serve: Serve, known: ScriptedController) -> None:
     address = await serve(known)
     await ctl("describe", "node", "n1", "--as-of", "2026-02-27T03:45:00Z", "--server", address)
     await ctl("describe", "node", "n1", "--as-of", "2h", "--server", address)
@@ -150,14 +126,10 @@ async def test_past_time_can_be_absolute_or_relative(
     assert abs(time.time() - 7200 - ago.as_of_time.seconds) < 60
     assert known.requests(node_pb2.ListEventsRequest)[0].end_time == written.as_of_time
     for wrong in (["--as-of", "yesterday"], ["--as-of", "2h", "--watch"]):
-        assert (
-            await ctl("describe", "node", "n1", *wrong, "--server", address)
-        ).exit_code == ExitCode.USAGE
+        assert (await ctl("describe", "node", "n1", *wrong, "--server", address)).exit_code == ExitCode.USAGE
 
 
-async def test_timeline_omits_reports_unless_requested(
-    serve: Serve, known: ScriptedController
-) -> None:
+async def test_timeline_omits_reports_unless_requested(serve: Serve, known: ScriptedController) -> None:
     address = await serve(known)
     await ctl("describe", "node", "n1", "--server", address)
     await ctl("describe", "node", "n1", "--reports", "--server", address)
@@ -167,26 +139,19 @@ async def test_timeline_omits_reports_unless_requested(
     assert not whole.aspects
 
 
-async def test_events_show_their_domain_after_a_move(
-    serve: Serve, known: ScriptedController
-) -> None:
+async def test_events_show_their_domain_after_a_move(serve: Serve, known: ScriptedController) -> None:
     address = await serve(known)
     in_one_domain = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
     moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
-    known.on(
-        node_pb2.ListEventsRequest,
-        node_pb2.ListEventsResponse(events=[{"record": event} for event in moved]),
-    )
+    known.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": event} for event in moved]))
     for verb in (("describe", "node"), ("get", "observations")):
         ran = await ctl(*verb, "n1", "--server", address)
         assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", ran.out)
         assert re.search(r"a2 +placement", ran.out)
 
 
-async def test_active_policy_is_shown_next_to_the_desired_policy(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_active_policy_is_shown_next_to_the_desired_policy(serve: Serve, controller: ScriptedController) -> None:
     twin = node_pb2.Node(name="nodes/n1", id="n1")
     twin.actual_state.policy, twin.actual_state.policy_version = "base", "v2.0"
     twin.effective_desired_state.desired_state.policy = "base"
@@ -203,17 +168,11 @@ async def test_active_policy_is_shown_next_to_the_desired_policy(
     assert re.search(r"policy +base v2.1 +base v2.0 +differs", differs.out)
 
 
-async def test_explanation_shows_the_value_from_each_source(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    reply = node_pb2.ExplainNodeResponse(
-        field="effective_desired_state.desired_state.components.app.configuration.log"
-    )
+async def test_explanation_shows_the_value_from_each_source(serve: Serve, controller: ScriptedController) -> None:
+    reply = node_pb2.ExplainNodeResponse(field="effective_desired_state.desired_state.components.app.configuration.log")
     reply.value.struct_value.update({"files": 3})
     for log in ({"files": 3}, None):
-        reply.chain.add().event.document.update(
-            {"components": {"app": {"configuration": {"log": log, "port": 80}}}}
-        )
+        reply.chain.add().event.document.update({"components": {"app": {"configuration": {"log": log, "port": 80}}}})
     controller.on(node_pb2.ExplainNodeRequest, reply)
     why = ("describe", "node", "n1", "--why", "components.app.configuration.log")
     ran = await ctl(*why, "--server", await serve(controller))
@@ -221,9 +180,7 @@ async def test_explanation_shows_the_value_from_each_source(
         assert shown in ran.out
 
 
-async def test_explanation_shows_the_events_behind_a_value(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_explanation_shows_the_events_behind_a_value(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.ExplainNodeResponse(field="lifecycle.phase")
     reply.value.string_value = "LIFECYCLE_PHASE_ACTIVE"
     decides = history_pb2.EXPLANATION_ROLE_DECIDES
@@ -231,20 +188,13 @@ async def test_explanation_shows_the_events_behind_a_value(
     step.event.principal = "user:alice"
     controller.on(node_pb2.ExplainNodeRequest, reply)
     ran = await ctl("describe", "node", "n1", "--why", "phase", "--server", await serve(controller))
-    for shown in (
-        "lifecycle.phase: LIFECYCLE_PHASE_ACTIVE",
-        "decides",
-        "user:alice",
-        "taken into service",
-    ):
+    for shown in ("lifecycle.phase: LIFECYCLE_PHASE_ACTIVE", "decides", "user:alice", "taken into service"):
         assert shown in ran.out
     (request,) = controller.requests(node_pb2.ExplainNodeRequest)
     assert (request.name, request.field) == ("nodes/n1", "phase")
 
 
-async def test_lists_support_filtering_and_sorting(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_lists_support_filtering_and_sorting(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")])
     reply.read_model.pending_node_count = 3
     controller.on(node_pb2.ListNodesRequest, reply)
@@ -259,18 +209,14 @@ async def test_lists_support_filtering_and_sorting(
     assert request.include_subtree
 
 
-async def test_grouped_counts_include_others_and_total_rows(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_grouped_counts_include_others_and_total_rows(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.CountNodesResponse(
         groups=[node_pb2.NodeGroup(value="1.4.7", counts=node_pb2.NodeCounts(node_count=5))],
         other=node_pb2.NodeCounts(node_count=3, drifting_node_count=2),
         total=node_pb2.NodeCounts(node_count=8, drifting_node_count=2),
     )
     controller.on(node_pb2.CountNodesRequest, reply)
-    ran = await ctl(
-        "get", "nodes", "--count-by", "version", "--limit", "1", "--server", await serve(controller)
-    )
+    ran = await ctl("get", "nodes", "--count-by", "version", "--limit", "1", "--server", await serve(controller))
     assert re.findall(r"^\S+ +\d+ +\d+", ran.out, re.MULTILINE) == [
         "1.4.7     5      0", "(others)  3      2", "(all)     8      2",
     ]  # fmt: skip

@@ -36,10 +36,7 @@ NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
 def conflict() -> conflict_pb2.Conflict:
     values = [
         conflict_pb2.ConflictValue(
-            controller="region-a-control",
-            sequence=4,
-            winner=True,
-            event="events/a1/region-a-control/1/control/4",
+            controller="region-a-control", sequence=4, winner=True, event="events/a1/region-a-control/1/control/4"
         ),
         conflict_pb2.ConflictValue(
             controller="a1-control",
@@ -61,13 +58,8 @@ def conflict() -> conflict_pb2.Conflict:
 async def test_conflict_values_are_shown_and_the_losing_value_is_restored(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    controller.on(
-        conflict_pb2.ListConflictsRequest,
-        conflict_pb2.ListConflictsResponse(conflicts=[conflict()]),
-    )
-    controller.on(
-        conflict_pb2.GetConflictRequest, conflict_pb2.GetConflictResponse(conflict=conflict())
-    )
+    controller.on(conflict_pb2.ListConflictsRequest, conflict_pb2.ListConflictsResponse(conflicts=[conflict()]))
+    controller.on(conflict_pb2.GetConflictRequest, conflict_pb2.GetConflictResponse(conflict=conflict()))
     controller.on(
         conflict_pb2.RestoreConflictValueRequest,
         conflict_pb2.RestoreConflictValueResponse(conflict=conflict(), receipt=RECEIPT),
@@ -98,8 +90,7 @@ async def test_restoring_a_policy_that_affects_many_nodes_requires_confirmation(
         *(conflict_pb2.GetConflictResponse(conflict=each) for each in (of_node, conflict())),
     )
     controller.on(
-        node_pb2.CountNodesRequest,
-        node_pb2.CountNodesResponse(total={"node_count": 11}, as_of_time={"seconds": 1}),
+        node_pb2.CountNodesRequest, node_pb2.CountNodesResponse(total={"node_count": 11}, as_of_time={"seconds": 1})
     )
     controller.on(
         conflict_pb2.RestoreConflictValueRequest,
@@ -127,9 +118,7 @@ def summary(**facts: int) -> audit_pb2.VerifyAuditResponse:
     return audit_pb2.VerifyAuditResponse(summary=audit_pb2.VerifySummary(**facts))  # type: ignore[arg-type]
 
 
-READING = audit_pb2.VerifyAuditResponse(
-    progress=audit_pb2.VerifyProgress(commits_read=5, commits_total=10)
-)
+READING = audit_pb2.VerifyAuditResponse(progress=audit_pb2.VerifyProgress(commits_read=5, commits_total=10))
 
 
 @pytest.mark.parametrize(
@@ -143,11 +132,7 @@ READING = audit_pb2.VerifyAuditResponse(
     ],
 )
 async def test_verify_exit_code_reflects_log_integrity(
-    serve: Serve,
-    controller: ScriptedController,
-    steps: list[audit_pb2.VerifyAuditResponse],
-    exit_code: int,
-    said: str,
+    serve: Serve, controller: ScriptedController, steps: list[audit_pb2.VerifyAuditResponse], exit_code: int, said: str
 ) -> None:
     controller.on(audit_pb2.VerifyAuditRequest, steps)
     address = await serve(controller)
@@ -160,9 +145,7 @@ async def test_verify_exit_code_reflects_log_integrity(
     assert controller.calls[0].request.all_lanes
 
 
-async def test_audit_entries_are_listed_with_their_outcome(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_audit_entries_are_listed_with_their_outcome(serve: Serve, controller: ScriptedController) -> None:
     record = audit_pb2.AuditRecord(
         principal="user:eve",
         action="souverix.v1.PolicyService/UpdatePolicy",
@@ -172,9 +155,7 @@ async def test_audit_entries_are_listed_with_their_outcome(
         suppressed_count=12,
     )
     entry = audit_pb2.AuditEntry(controller="a1-control", sequence=3, record=record)
-    controller.on(
-        audit_pb2.ListAuditEntriesRequest, audit_pb2.ListAuditEntriesResponse(entries=[entry])
-    )
+    controller.on(audit_pb2.ListAuditEntriesRequest, audit_pb2.ListAuditEntriesResponse(entries=[entry]))
     address = await serve(controller)
     ran = await ctl("get", "audit", "--outcome", "denied", "--by", "user:eve", "--server", address)
     for part in ("PolicyService/UpdatePolicy", "DENIED", "NOT_MASTER_OF_RECORD (x12)"):
@@ -234,10 +215,7 @@ def script_federation(controller: ScriptedController) -> None:
             ],
         ),
     )
-    controller.on(
-        domain_pb2.ListDomainsRequest,
-        domain_pb2.ListDomainsResponse(domains=domains),
-    )
+    controller.on(domain_pb2.ListDomainsRequest, domain_pb2.ListDomainsResponse(domains=domains))
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse(peers=[peer]))
     controller.on(replica_pb2.ListReplicasRequest, replica_pb2.ListReplicasResponse())
 
@@ -268,16 +246,12 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
     assert set(json.loads(as_json.out)) == {"status", "availability", "topology", "peers"}
 
 
-async def test_peers_streams_and_authority_are_listed(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_peers_streams_and_authority_are_listed(serve: Serve, controller: ScriptedController) -> None:
     script_federation(controller)
     waiting = controller_pb2.StreamStatus(
         stream=stream_of("LANE_STATE"), received=9, applied=4, pending_reason="KEY_UNKNOWN"
     )  # fmt: skip
-    controller.on(
-        controller_pb2.ListStreamsRequest, controller_pb2.ListStreamsResponse(streams=[waiting])
-    )
+    controller.on(controller_pb2.ListStreamsRequest, controller_pb2.ListStreamsResponse(streams=[waiting]))
     address = await serve(controller)
     peers = await ctl("get", "peers", "--server", address)
     streams = await ctl("get", "streams", "--server", address)
@@ -288,9 +262,7 @@ async def test_peers_streams_and_authority_are_listed(
     assert "being transferred to region-a-control" in records.out
 
 
-async def test_the_lag_of_a_domain_is_listed_over_time(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_the_lag_of_a_domain_is_listed_over_time(serve: Serve, controller: ScriptedController) -> None:
     points = [
         domain_pb2.DomainLag(start_time=Timestamp(seconds=1_800_000_000), waiting_events=120),
         domain_pb2.DomainLag(start_time=Timestamp(seconds=1_800_000_060)),
@@ -307,12 +279,8 @@ async def test_the_lag_of_a_domain_is_listed_over_time(
     assert 0 <= time.time() - 7 * 86400 - asked.start_time.seconds < 60
 
 
-async def test_sync_now_succeeds_only_when_in_sync(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    behind = controller_pb2.SyncNowResponse(
-        parent=controller_pb2.Peer(state=controller_pb2.PEER_STATE_CATCHING_UP)
-    )
+async def test_sync_now_succeeds_only_when_in_sync(serve: Serve, controller: ScriptedController) -> None:
+    behind = controller_pb2.SyncNowResponse(parent=controller_pb2.Peer(state=controller_pb2.PEER_STATE_CATCHING_UP))
     # The session is over again, where the mode keeps none.
     level = controller_pb2.SyncNowResponse(in_sync=True)
     controller.on(controller_pb2.SyncNowRequest, [behind, level], [behind])
@@ -331,9 +299,7 @@ def governed_by(record: authority_pb2.AuthorityRecord) -> domain_pb2.Domain:
 
 
 async def test_a_transfer_can_be_waited_for(serve: Serve, controller: ScriptedController) -> None:
-    asked = authority_pb2.AuthorityRecord(
-        domain="a1", master_of_record="m1", next_master="m2", term=2
-    )
+    asked = authority_pb2.AuthorityRecord(domain="a1", master_of_record="m1", next_master="m2", term=2)
     settled = authority_pb2.AuthorityRecord(domain="a1", master_of_record="m2", term=3)
     controller.on(
         domain_pb2.TransferAuthorityRequest,
@@ -352,25 +318,14 @@ async def test_a_transfer_can_be_waited_for(serve: Serve, controller: ScriptedCo
     assert "master-of-record is m2, term 3" in waited.out
 
 
-async def test_a_forced_transfer_needs_a_reason(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_forced_transfer_needs_a_reason(serve: Serve, controller: ScriptedController) -> None:
     forced = authority_pb2.AuthorityRecord(domain="a1", master_of_record="m2", forced=True)
     controller.on(
         domain_pb2.TransferAuthorityRequest,
         domain_pb2.TransferAuthorityResponse(domain=governed_by(forced), receipt=RECEIPT),
     )
     address = await serve(controller)
-    arguments = (
-        "federation",
-        "transfer-authority",
-        "a1",
-        "--to",
-        "m2",
-        "--force",
-        "--server",
-        address,
-    )
+    arguments = ("federation", "transfer-authority", "a1", "--to", "m2", "--force", "--server", address)
     refused = await ctl(*arguments)
     assert refused.exit_code == ExitCode.USAGE
     assert controller.calls == []
@@ -379,9 +334,7 @@ async def test_a_forced_transfer_needs_a_reason(
     assert (sent.force, sent.reason) == (True, "site lost")
 
 
-async def test_autonomy_and_sync_are_each_replaced_as_a_whole(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_autonomy_and_sync_are_each_replaced_as_a_whole(serve: Serve, controller: ScriptedController) -> None:
     domain = domain_pb2.Domain(etag="of-the-domain", authority={"etag": "of-the-authority"})
     reply = domain_pb2.ChangeAuthorityResponse(domain=domain, receipt=RECEIPT)
     controller.on(domain_pb2.ChangeAuthorityRequest, reply)
@@ -432,19 +385,9 @@ async def test_register_child_sends_its_options_and_reports_a_repeat(
     assert not minimal.HasField("sync")
 
 
-async def test_a_domain_is_retired_only_with_a_confirmation(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_domain_is_retired_only_with_a_confirmation(serve: Serve, controller: ScriptedController) -> None:
     controller.on(domain_pb2.RetireDomainRequest, domain_pb2.RetireDomainResponse(receipt=RECEIPT))
-    command = (
-        "federation",
-        "retire",
-        "a1",
-        "--reason",
-        "closed",
-        "--server",
-        await serve(controller),
-    )
+    command = ("federation", "retire", "a1", "--reason", "closed", "--server", await serve(controller))
     assert "add --yes" in (await ctl(*command)).err
     assert (await ctl(*command, "--subtree", "--yes")).exit_code == ExitCode.OK
     checked, sent = controller.requests(domain_pb2.RetireDomainRequest)

@@ -54,17 +54,13 @@ async def test_yaml_and_json_contain_the_same_data(address: str) -> None:
 
 
 @pytest.mark.parametrize("format", ["table", "json", "yaml"])
-async def test_fleet_data_cannot_inject_terminal_control_sequences(
-    address: str, format: str
-) -> None:
+async def test_fleet_data_cannot_inject_terminal_control_sequences(address: str, format: str) -> None:
     ran = await ctl("get", "nodes", "--server", address, "-o", format)
     assert "n\\x1b[31m" in ran.out or "n\\u001b[31m" in ran.out or "n\\e[31m" in ran.out
     assert not {"\x1b", "\x9b"} & set(ran.out)
 
 
-async def test_forced_colours_do_not_reach_a_pipe(
-    address: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_forced_colours_do_not_reach_a_pipe(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     ran = await ctl("get", "nodes", "--server", address)
     assert "\x1b" not in ran.out
@@ -76,9 +72,7 @@ def test_describe_shows_age_exact_time_and_short_enum_names() -> None:
     twin.spec.labels["rack"] = "7"
     twin.spec.tags.extend(["lab", "edge"])
     twin.authority.term.extend([1, 3])
-    twin.desired_state.components["app"].configuration.update(
-        {"stir": {"mode": "enforce", "levels": [3, 0.5]}}
-    )
+    twin.desired_state.components["app"].configuration.update({"stir": {"mode": "enforce", "levels": [3, 0.5]}})
     lines = list(describe(twin))
     assert f"as of time: 17h ago ({as_of:%Y-%m-%dT%H:%M:%SZ})" in lines
     assert "    mode: LIVE" in lines
@@ -91,9 +85,7 @@ def test_describe_shows_age_exact_time_and_short_enum_names() -> None:
 
 
 def test_large_table_prints_quickly(capsys: pytest.CaptureFixture[str]) -> None:
-    rows: list[list[Cell]] = [
-        [f"n{number}", styled("LIVE", "green"), "\u6771\u4eac"] for number in range(10_000)
-    ]
+    rows: list[list[Cell]] = [[f"n{number}", styled("LIVE", "green"), "\u6771\u4eac"] for number in range(10_000)]
     began_s = time.process_time()
     Output(Format.TABLE).table(("ID", "MODE", "ZONE"), rows, "")
     assert time.process_time() - began_s < 2.0
@@ -117,11 +109,7 @@ def test_describe_omits_empty_fields() -> None:
 
 
 def test_nouns_are_pluralized_by_count() -> None:
-    assert [format_count(number, "node") for number in (0, 1, 2)] == [
-        "0 nodes",
-        "1 node",
-        "2 nodes",
-    ]
+    assert [format_count(number, "node") for number in (0, 1, 2)] == ["0 nodes", "1 node", "2 nodes"]
     assert format_count(2, "more batch") == "2 more batches"
 
 

@@ -15,9 +15,7 @@ from tests.unit.cli.scripted import ctl
 
 
 async def ceremony() -> None:
-    await pki(
-        "init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root"
-    )
+    await pki("init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root")
     above = ("--ca-dir", "root", "--passphrase-file", "secret")
     await pki("issue-ca", "global", *above, "--out", "ca-global")
     await pki("issue-ca", "region-a", "--ca-dir", "ca-global", "--out", "ca-region-a")
@@ -26,13 +24,10 @@ async def ceremony() -> None:
 async def test_chain_is_issued_from_the_root_to_a_controller(at: Path) -> None:
     await ceremony()
     await pki(
-        *("issue", "controller", "region-a-control", "--ca-dir", "ca-region-a"),
-        *("--ip", "127.0.0.1", "--out", "tls"),
+        *("issue", "controller", "region-a-control", "--ca-dir", "ca-region-a"), *("--ip", "127.0.0.1", "--out", "tls")
     )
     credentials = TrustFiles.in_directory(at / "tls").read()
-    assert (
-        str(credentials.identity) == "spiffe://fleet.example/region-a/controller/region-a-control"
-    )
+    assert str(credentials.identity) == "spiffe://fleet.example/region-a/controller/region-a-control"
     assert credentials.path == ("global", "region-a")
     ran = await pki("inspect", "tls", "-o", "json")
     leaf = json.loads(ran.out)["certificates"][0]
@@ -102,31 +97,13 @@ async def test_renewal_during_root_rotation_trusts_both_roots(at: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (
-            ("issue", "user", "al ice", "--ca-dir", "ca-region-a", "--out", "new"),
-            "invalid name",
-        ),
+        (("issue", "user", "al ice", "--ca-dir", "ca-region-a", "--out", "new"), "invalid name"),
         (("issue", "user", "a", "--ca-dir", "missing", "--out", "new"), "failed to read"),
-        (
-            ("issue", "user", "a", "--ca-dir", "ca-region-a", "--ip", "::1", "--out", "new"),
-            "cannot have server names",
-        ),
-        (
-            ("issue-ca", "global", "--ca-dir", "ca-region-a", "--out", "new"),
-            "already in the issuer's path",
-        ),
-        (
-            ("issue-ca", "x", "--ca-dir", "root", "--passphrase-file", "no", "--out", "new"),
-            "No such file",
-        ),
-        (
-            ("init", "--trust-domain", "Fleet!", "--passphrase-file", "secret", "--out", "new"),
-            "invalid trust domain",
-        ),
-        (
-            ("init", "--trust-domain", "a.b", "--passphrase-file", "short", "--out", "new"),
-            "12 to 1023",
-        ),
+        (("issue", "user", "a", "--ca-dir", "ca-region-a", "--ip", "::1", "--out", "new"), "cannot have server names"),
+        (("issue-ca", "global", "--ca-dir", "ca-region-a", "--out", "new"), "already in the issuer's path"),
+        (("issue-ca", "x", "--ca-dir", "root", "--passphrase-file", "no", "--out", "new"), "No such file"),
+        (("init", "--trust-domain", "Fleet!", "--passphrase-file", "secret", "--out", "new"), "invalid trust domain"),
+        (("init", "--trust-domain", "a.b", "--passphrase-file", "short", "--out", "new"), "12 to 1023"),
     ],
 )
 async def test_failed_creation_reports_the_reason_and_leaves_no_files(
@@ -144,8 +121,7 @@ async def test_wrong_passphrase_is_rejected(at: Path) -> None:
     await ceremony()
     (at / "guess").write_text("another passphrase")
     ran = await ctl(
-        *("pki", "issue-ca", "region-b", "--ca-dir", "root"),
-        *("--passphrase-file", "guess", "--out", "new"),
+        *("pki", "issue-ca", "region-b", "--ca-dir", "root"), *("--passphrase-file", "guess", "--out", "new")
     )
     assert ran.exit_code == ExitCode.USAGE
     assert "wrong passphrase" in ran.err
@@ -154,9 +130,7 @@ async def test_wrong_passphrase_is_rejected(at: Path) -> None:
 async def test_invalid_chain_has_a_distinct_exit_code(at: Path) -> None:
     await ceremony()
     await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
-    await pki(
-        "init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "other"
-    )
+    await pki("init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "other")
     ran = await ctl("pki", "inspect", "alice", "--roots", "other/roots.pem")
     assert ran.exit_code == ExitCode.NOT_INTACT
     (at / "alice/roots.pem").unlink()

@@ -16,17 +16,10 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "global"])
 
 
-async def test_set_policy_preserves_unspecified_fields(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    held = policy_pb2.Policy(
-        id="p1", domain="a1", etag="e1", spec=policy_pb2.PolicySpec(version="v1", enforced=True)
-    )
+async def test_set_policy_preserves_unspecified_fields(serve: Serve, controller: ScriptedController) -> None:
+    held = policy_pb2.Policy(id="p1", domain="a1", etag="e1", spec=policy_pb2.PolicySpec(version="v1", enforced=True))
     controller.on(policy_pb2.GetPolicyRequest, policy_pb2.GetPolicyResponse(policy=held))
-    controller.on(
-        policy_pb2.UpdatePolicyRequest,
-        policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT),
-    )
+    controller.on(policy_pb2.UpdatePolicyRequest, policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl("set", "policy", "a1/p1", "--priority", "2", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -50,10 +43,7 @@ async def test_output_of_get_can_be_edited_and_passed_to_set(
     )
     held.spec.components["app"].configuration.update({"a": {"b": [1, "x", None]}})
     controller.on(policy_pb2.GetPolicyRequest, policy_pb2.GetPolicyResponse(policy=held))
-    controller.on(
-        policy_pb2.UpdatePolicyRequest,
-        policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT),
-    )
+    controller.on(policy_pb2.UpdatePolicyRequest, policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT))
     address = await serve(controller)
     printed = await ctl("get", "policy", "a1/p1", "-o", "yaml", "--server", address)
     file = tmp_path / "p1.yaml"
@@ -65,16 +55,11 @@ async def test_output_of_get_can_be_edited_and_passed_to_set(
     assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec"], "e1")
 
 
-async def test_ancestor_domain_policies_are_mentioned(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_ancestor_domain_policies_are_mentioned(serve: Serve, controller: ScriptedController) -> None:
     reply = policy_pb2.ListPoliciesResponse(inherited_from=["global", "region-a"])
     controller.on(policy_pb2.ListPoliciesRequest, reply)
     ran = await ctl("get", "policies", "--domain", "a1", "--server", await serve(controller))
-    assert (
-        "policies may also be inherited from ancestor domains; see --domain global, region-a"
-        in ran.err
-    )
+    assert "policies may also be inherited from ancestor domains; see --domain global, region-a" in ran.err
 
 
 @pytest.mark.parametrize("name", ["p1", "a/b/c", "/p1", "a1/", "domains/a1/p/p1"])

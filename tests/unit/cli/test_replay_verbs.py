@@ -31,23 +31,11 @@ def running() -> reconnect_pb2.Reconnect:
     return replay
 
 
-async def test_reconnects_are_shown_with_their_progress(
-    serve: Serve, controller: ScriptedController
-) -> None:
-    refused = reconnect_pb2.Reconnect(
-        node="n2", state=reconnect_pb2.SESSION_STATE_QUARANTINED, reason="CHAIN_BROKEN"
-    )
+async def test_reconnects_are_shown_with_their_progress(serve: Serve, controller: ScriptedController) -> None:
+    refused = reconnect_pb2.Reconnect(node="n2", state=reconnect_pb2.SESSION_STATE_QUARANTINED, reason="CHAIN_BROKEN")
     reply = node_pb2.ListReconnectsResponse(reconnects=[running(), refused], deferred_nodes=7)
     controller.on(node_pb2.ListReconnectsRequest, reply)
-    ran = await ctl(
-        "get",
-        "reconnects",
-        "--domain",
-        "edge-zone-a1",
-        "--subtree",
-        "--server",
-        await serve(controller),
-    )
+    ran = await ctl("get", "reconnects", "--domain", "edge-zone-a1", "--subtree", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     for shown in ("REPLAYING", "50", "200", "25 %", "25/s", "QUARANTINED", "CHAIN_BROKEN"):
         assert shown in ran.out
@@ -79,9 +67,7 @@ async def test_the_limit_counts_only_the_reconnects_of_the_selected_domain(
 async def test_reconnects_can_be_watched(
     serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    done = reconnect_pb2.Reconnect(
-        node="n1", state=reconnect_pb2.SESSION_STATE_LIVE, reports_total=2, drift_objects=3
-    )
+    done = reconnect_pb2.Reconnect(node="n1", state=reconnect_pb2.SESSION_STATE_LIVE, reports_total=2, drift_objects=3)
     done.reports_applied = 2
     monkeypatch.setattr(reconnects, "POLL_INTERVAL_S", 0)
     first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running(), done))
@@ -92,15 +78,11 @@ async def test_reconnects_can_be_watched(
     assert [(line[0], line[2]) for line in lines] == [("n1", "REPLAYING"), ("n1", "LIVE")]
 
 
-async def test_agent_key_is_deleted_with_a_reason(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_agent_key_is_deleted_with_a_reason(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.ResetAgentKeyResponse(node=node_pb2.Node(id="n1", etag="e2"))
     controller.on(node_pb2.ResetAgentKeyRequest, reply)
     address = await serve(controller)
-    ran = await ctl(
-        "delete", "agent-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address
-    )
+    ran = await ctl("delete", "agent-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address)
     assert ran.exit_code == ExitCode.OK
     assert json.loads(ran.out)["node"]["id"] == "n1"
     (request,) = controller.requests(node_pb2.ResetAgentKeyRequest)

@@ -18,9 +18,7 @@ Response = availability_pb2.ReportAvailabilityResponse
 
 
 def node(name: str, domain: str, up_h: float, down_h: float, unknown_h: float = 0) -> Response:
-    found = availability_pb2.NodeAvailability(
-        node=name, domain=domain, outages=2, earlier_events_missing=unknown_h > 0
-    )
+    found = availability_pb2.NodeAvailability(node=name, domain=domain, outages=2, earlier_events_missing=unknown_h > 0)
     for span, hours in ((found.up, up_h), (found.down, down_h), (found.unknown, unknown_h)):
         span.FromTimedelta(timedelta(hours=hours))
     return Response(node=found)
@@ -34,9 +32,7 @@ async def test_nodes_are_written_to_a_file_and_domains_are_shown(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     nodes = node("n2", "a1", 99, 1), node("n1", "a1", 1, 0, 9), node("n3", "a2", 0, 0, 10)
-    controller.on(
-        availability_pb2.ReportAvailabilityRequest, [*nodes, summary(nodes=3, incomplete_nodes=2)]
-    )
+    controller.on(availability_pb2.ReportAvailabilityRequest, [*nodes, summary(nodes=3, incomplete_nodes=2)])
     path = tmp_path / "out.csv"
     ran = await ctl(
         "get", "availability", "--month", "2025-12", "--domain", "region-a", "--subtree", "--out", str(path),
@@ -65,9 +61,7 @@ async def test_default_month_is_shown(serve: Serve, controller: ScriptedControll
     assert f"showing {request.start_time.ToDatetime():%Y-%m}," in ran.err
 
 
-async def test_interrupted_report_leaves_no_file(
-    serve: Serve, controller: ScriptedController, tmp_path: Path
-) -> None:
+async def test_interrupted_report_leaves_no_file(serve: Serve, controller: ScriptedController, tmp_path: Path) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [node("n1", "a1", 1, 0)])
     path = tmp_path / "out.csv"
     ran = await ctl("get", "availability", "--out", str(path), "--server", await serve(controller))
@@ -76,9 +70,7 @@ async def test_interrupted_report_leaves_no_file(
 
 
 @pytest.mark.parametrize("month", ["november", "2026-13", "9999-01"])
-async def test_invalid_or_future_month_is_rejected(
-    serve: Serve, controller: ScriptedController, month: str
-) -> None:
+async def test_invalid_or_future_month_is_rejected(serve: Serve, controller: ScriptedController, month: str) -> None:
     ran = await ctl("get", "availability", "--month", month, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.USAGE
     assert month in ran.err

@@ -34,15 +34,10 @@ async def test_role_binding_update_changes_only_the_specified_fields(
 async def test_singleton_resource_is_identified_by_its_domain(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
-    held = artifact_pb2.SupplyPolicy(
-        name="domains/a1/supply-policy", etag="e1", spec={"closed": True}
-    )
+    held = artifact_pb2.SupplyPolicy(name="domains/a1/supply-policy", etag="e1", spec={"closed": True})
+    controller.on(artifact_pb2.GetSupplyPolicyRequest, artifact_pb2.GetSupplyPolicyResponse(policy=held))
     controller.on(
-        artifact_pb2.GetSupplyPolicyRequest, artifact_pb2.GetSupplyPolicyResponse(policy=held)
-    )
-    controller.on(
-        artifact_pb2.UpdateSupplyPolicyRequest,
-        artifact_pb2.UpdateSupplyPolicyResponse(policy=held, receipt=RECEIPT),
+        artifact_pb2.UpdateSupplyPolicyRequest, artifact_pb2.UpdateSupplyPolicyResponse(policy=held, receipt=RECEIPT)
     )
     address = await serve(controller)
     printed = await ctl("describe", "supply-policy", "a1", "-o", "yaml", "--server", address)

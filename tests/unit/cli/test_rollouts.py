@@ -26,9 +26,7 @@ def script(controller: ScriptedController, report: Any = None, **fields: Any) ->
     reply = rollout_pb2.ControlRolloutResponse(rollout=held, receipt=RECEIPT, revision="2-ab")
     controller.on(rollout_pb2.ControlRolloutRequest, reply)
     controller.on(rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout=held))
-    controller.on(
-        rollout_pb2.ListRolloutsRequest, rollout_pb2.ListRolloutsResponse(rollouts=[held])
-    )
+    controller.on(rollout_pb2.ListRolloutsRequest, rollout_pb2.ListRolloutsResponse(rollouts=[held]))
     explained = rollout_pb2.ExplainRolloutResponse(**(report or {}))
     controller.on(rollout_pb2.ExplainRolloutRequest, explained)
     return held
@@ -56,12 +54,7 @@ def test_a_wave_can_end_with_a_threshold() -> None:
         ("override a/r --reason CVE", {"action": "ROLLOUT_ACTION_OVERRIDE", "reason": "CVE"}),
         (
             "override --job a/r --in b --ttl 2h --reason CVE",
-            {
-                "action": "ROLLOUT_ACTION_OVERRIDE",
-                "name": "domains/b/jobs/a.r",
-                "reason": "CVE",
-                "ttl": "7200s",
-            },
+            {"action": "ROLLOUT_ACTION_OVERRIDE", "name": "domains/b/jobs/a.r", "reason": "CVE", "ttl": "7200s"},
         ),
         ("retry --job a/r", {"action": "ROLLOUT_ACTION_RETRY", "name": "domains/a/jobs/r"}),
         (
@@ -76,9 +69,7 @@ async def test_control_request_identifies_its_policy_or_job(
     script(controller)
     history = policy_pb2.ListPolicyRevisionsResponse(revisions=[{"id": "2-ab"}, {"id": "1-cd"}])
     controller.on(policy_pb2.ListPolicyRevisionsRequest, history)
-    ran = await ctl(
-        "rollout", *command.split(), "--request-id", "x", "--server", await serve(controller)
-    )
+    ran = await ctl("rollout", *command.split(), "--request-id", "x", "--server", await serve(controller))
     assert ran.exit_code == 0, ran.err
     sent = controller.requests(rollout_pb2.ControlRolloutRequest)[-1]
     assert MessageToDict(sent) == {"name": NAME, "requestId": "x"} | fields
@@ -94,9 +85,7 @@ async def test_abort_reports_when_it_only_pauses(
     assert ("rollout undo a/r" in ran.err) == (outcome != "aborted")
 
 
-async def test_undo_specifies_the_revision_to_restore(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_undo_specifies_the_revision_to_restore(serve: Serve, controller: ScriptedController) -> None:
     script(controller)
     history = policy_pb2.ListPolicyRevisionsResponse(
         revisions=[{"id": "12-ab"}, {"id": "1-cd", "is_undo_target": True}]
@@ -116,9 +105,7 @@ async def test_status_reports_that_an_unstaged_policy_is_not_tracked(
     assert ("get drift" in ran.err) == (strategy is None)
 
 
-async def test_job_accepts_the_strategy_options(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_job_accepts_the_strategy_options(serve: Serve, controller: ScriptedController) -> None:
     controller.on(job_pb2.CreateJobRequest, job_pb2.CreateJobResponse(receipt=RECEIPT))
     options = ("--action", "restart sip", "--wave", "10%", "--ttl", "1h")
     await ctl("create", "job", "a/j", *options, "--server", await serve(controller))
@@ -178,19 +165,13 @@ async def test_status_does_not_count_updates_in_progress_as_failures(
 
 
 def test_unreachable_domain_is_labeled_as_last_known_status() -> None:
-    (note,) = disconnected_domain_warnings(
-        [rollout_pb2.RolloutDomain(domain="a", unreachable=True)]
-    )
+    (note,) = disconnected_domain_warnings([rollout_pb2.RolloutDomain(domain="a", unreachable=True)])
     assert "the last known status" in note
 
 
-async def test_plan_shows_vulnerabilities_and_feed_age(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_plan_shows_vulnerabilities_and_feed_age(serve: Serve, controller: ScriptedController) -> None:
     plan = policy_pb2.PreviewPolicyResponse()
-    change = plan.vulnerability_changes.add(
-        component="web", from_version="1", to_version="2", nodes=3
-    )
+    change = plan.vulnerability_changes.add(component="web", from_version="1", to_version="2", nodes=3)
     change.feed_time.FromJsonString("2026-01-02T03:00:00Z")
     change.fixed.count = 4
     change.fixed.worst.add(id="CVE-2026-1", severity="VULNERABILITY_SEVERITY_HIGH")
@@ -200,31 +181,21 @@ async def test_plan_shows_vulnerabilities_and_feed_age(
     assert "fixes CVE-2026-1 (high) and 3 more" in ran.out
 
 
-async def test_severity_limit_is_set_and_removed_independently(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_severity_limit_is_set_and_removed_independently(serve: Serve, controller: ScriptedController) -> None:
     policy = artifact_pb2.SupplyPolicy(name="domains/a/supply-policy", domain="a")
+    controller.on(artifact_pb2.GetSupplyPolicyRequest, artifact_pb2.GetSupplyPolicyResponse(policy=policy))
     controller.on(
-        artifact_pb2.GetSupplyPolicyRequest, artifact_pb2.GetSupplyPolicyResponse(policy=policy)
-    )
-    controller.on(
-        artifact_pb2.UpdateSupplyPolicyRequest,
-        artifact_pb2.UpdateSupplyPolicyResponse(policy=policy, receipt=RECEIPT),
+        artifact_pb2.UpdateSupplyPolicyRequest, artifact_pb2.UpdateSupplyPolicyResponse(policy=policy, receipt=RECEIPT)
     )
     command = ("set", "supply-policy", "a", "--server", await serve(controller))
     await ctl(*command, "--severity-limit", "high")
     await ctl(*command, "--unset", "severity-limit")
     sent = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
     assert [each.update_mask.paths for each in sent] == [["spec.severity_limit"]] * 2
-    assert [each.policy.spec.severity_limit for each in sent] == [
-        supply_chain_pb2.VULNERABILITY_SEVERITY_HIGH,
-        0,
-    ]
+    assert [each.policy.spec.severity_limit for each in sent] == [supply_chain_pb2.VULNERABILITY_SEVERITY_HIGH, 0]
 
 
-async def test_a_list_shows_the_revision_and_its_versions(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_list_shows_the_revision_and_its_versions(serve: Serve, controller: ScriptedController) -> None:
     script(controller, revision="2-ab", summary="web 2")
     listed = await ctl("get", "rollouts", "--server", await serve(controller))
     assert listed.out.splitlines()[1].split()[:4] == ["a/r", "2-ab", "web", "2"]

@@ -50,9 +50,7 @@ async def succession(old: int, new: int, out: str, *options: str) -> Ran:
     )  # fmt: skip
 
 
-async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(
-    roots: list[Ed25519Signer],
-) -> None:
+async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(roots: list[Ed25519Signer]) -> None:
     ran = await succession(0, 1, "once.bin")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.strip() == roots[1].public_key.hex()
@@ -62,9 +60,7 @@ async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(
     assert root_keys_in_chain(chain.successions) == [root.public_key for root in roots]
 
 
-async def test_a_ceremony_with_the_wrong_keys_or_files_writes_nothing(
-    roots: list[Ed25519Signer],
-) -> None:
+async def test_a_ceremony_with_the_wrong_keys_or_files_writes_nothing(roots: list[Ed25519Signer]) -> None:
     assert (await succession(1, 2, "out.bin")).exit_code == ExitCode.USAGE
     assert (await succession(0, 0, "out.bin")).exit_code == ExitCode.USAGE
     assert (await succession(0, 1, "out.bin", "--chain", "genesis.bin")).exit_code != ExitCode.OK
@@ -124,13 +120,9 @@ async def test_a_chain_is_published_as_a_whole(
 async def test_a_controllers_chain_is_shown_and_written(
     roots: list[Ed25519Signer], serve: Serve, controller: ScriptedController
 ) -> None:
-    chain = signing_key_pb2.RootChain(
-        successions=[sign_succession([], bytes(32), roots[0], roots[1])]
-    )
+    chain = signing_key_pb2.RootChain(successions=[sign_succession([], bytes(32), roots[0], roots[1])])
     reply = signing_key_pb2.GetRootChainResponse(
-        configured_public_key=roots[0].public_key,
-        current_public_key=roots[1].public_key,
-        chain=chain,
+        configured_public_key=roots[0].public_key, current_public_key=roots[1].public_key, chain=chain
     )
     never = signing_key_pb2.GetRootChainResponse(configured_public_key=roots[0].public_key)
     controller.on(signing_key_pb2.GetRootChainRequest, reply, never)
@@ -147,9 +139,7 @@ async def test_a_controllers_chain_is_shown_and_written(
     assert not is_there("none.bin")
 
 
-async def test_root_chain_is_shown_and_extracted_from_a_bundle(
-    roots: list[Ed25519Signer], tmp_path: Path
-) -> None:
+async def test_root_chain_is_shown_and_extracted_from_a_bundle(roots: list[Ed25519Signer], tmp_path: Path) -> None:
     export = Export(tmp_path)
     head = export.head()
     head.root_chain.append(sign_succession([], bytes(32), roots[0], roots[1]))

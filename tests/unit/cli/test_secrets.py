@@ -103,12 +103,7 @@ async def test_a_node_without_a_key_gets_no_secret(
 ) -> None:
     controller.on(node_pb2.GetNodeRequest, node_with(None))
     (tmp_path / "password").write_text("correct horse")
-    given = (
-        "--secret",
-        f"app:password={tmp_path / 'password'}",
-        "--server",
-        await serve(controller),
-    )
+    given = ("--secret", f"app:password={tmp_path / 'password'}", "--server", await serve(controller))
     ran = await ctl("set", "desired-state", "n1", *given)
     assert ran.exit_code == ExitCode.USAGE
     assert "node n1 has no encryption key yet" in ran.err
@@ -127,17 +122,14 @@ def encrypt_by_tls(tree: CertificateTree, key: reconnect_pb2.EncryptionKey) -> s
     roots = tree.leaf("global", Kind.USER, "alice").roots
     session: Any = SimpleNamespace(
         connection=SimpleNamespace(
-            context=SimpleNamespace(tls="", ca=str(roots)),
-            call=lambda request: answer(request, key),
+            context=SimpleNamespace(tls="", ca=str(roots)), call=lambda request: answer(request, key)
         ),
         output=SimpleNamespace(note=lambda _: None),
     )
     return build_node_encryptor(session, "nodes/n1")("correct horse", ("password",))
 
 
-def confirmed(
-    tree: CertificateTree, node: str, kind: Kind = Kind.NODE, domain: str = "edge-zone-a1"
-) -> Any:
+def confirmed(tree: CertificateTree, node: str, kind: Kind = Kind.NODE, domain: str = "edge-zone-a1") -> Any:
     files = tree.leaf(domain, kind, node)
     own = AgentCertificate(files, EventLog(node)).current()
     return secret_messages.endorse_key(PUBLIC_KEY, encryption_key_message(node, PUBLIC_KEY), own)
@@ -160,15 +152,10 @@ def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
         (reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY), "no accompanying certificate"),
         (confirmed(certificate_tree, "n2"), "does not match the certificate of .*n2"),
         (confirmed(certificate_tree, "n1", Kind.USER), "the certificate belongs to .*user/n1"),
-        (
-            confirmed(certificate_tree, "n1", domain="edge-zone-a2"),
-            "the node is in domain edge-zone-a1",
-        ),
+        (confirmed(certificate_tree, "n1", domain="edge-zone-a2"), "the node is in domain edge-zone-a1"),
         (confirmed(stranger, "n1"), "no chain to a trusted root"),
     ):
-        with pytest.raises(
-            BadInput, match=f"failed to verify the encryption key for node n1: .*{cause}"
-        ):
+        with pytest.raises(BadInput, match=f"failed to verify the encryption key for node n1: .*{cause}"):
             encrypt_by_tls(certificate_tree, key)
 
 

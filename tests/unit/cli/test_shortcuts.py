@@ -18,17 +18,7 @@ from tests.examples import examples
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
 
-WORDS = [
-    "no",
-    "null",
-    "1e3",
-    "0x1f",
-    "1.5",
-    "02:00",
-    "2026-02-27",
-    "2026-02-27T03:45:00Z",
-    "a" * 70,
-]
+WORDS = ["no", "null", "1e3", "0x1f", "1.5", "02:00", "2026-02-27", "2026-02-27T03:45:00Z", "a" * 70]
 TEXTS = st.one_of(
     st.text(),
     st.text("ab1 :#-.,'\"\n=@", max_size=6),
@@ -65,8 +55,7 @@ NODES = st.builds(
     spec=st.fixed_dictionaries({"kind": st.integers(0, 7), "tags": st.lists(st.just("lab"))}),
     drift=st.fixed_dictionaries({"score": st.sampled_from([0.0, -0.0, 0.5])}),
     as_of_time=st.none() | st.fixed_dictionaries({"seconds": st.sampled_from([0, 1, 86_400 * 7])}),
-    actual_state=st.none()
-    | st.integers(0, 1).map(lambda percent: {"runtime": {"battery_pct": percent}}),
+    actual_state=st.none() | st.integers(0, 1).map(lambda percent: {"runtime": {"battery_pct": percent}}),
 )
 FIELDS = (
     *("id", "unconfirmed", "placement_epoch", "spec.kind", "spec.tags", "drift.score"),
@@ -78,10 +67,7 @@ FIELDS = (
 def test_batch_row_formatting_matches_single_row_formatting(nodes: list[node_pb2.Node]) -> None:
     def shown(rows: Any) -> Any:
         return [
-            [
-                escape_unprintable(c) or EMPTY_CELL if isinstance(c, str) else (c.plain, c.style)
-                for c in row
-            ]
+            [escape_unprintable(c) or EMPTY_CELL if isinstance(c, str) else (c.plain, c.style) for c in row]
             for row in rows
         ]
 

@@ -33,15 +33,9 @@ async def test_statement_subject_is_the_platform_list_digest(here: Path, kind: s
     key: PrivateKey = ed25519.Ed25519PrivateKey.generate()
     if kind != "ed25519":
         is_rsa = kind == "rsa"
-        key = (
-            rsa.generate_private_key(65537, 2048)
-            if is_rsa
-            else ec.generate_private_key(ec.SECP384R1())
-        )
+        key = rsa.generate_private_key(65537, 2048) if is_rsa else ec.generate_private_key(ec.SECP384R1())
     encrypted = serialization.BestAvailableEncryption(b"a passphrase")
-    pem = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encrypted
-    )
+    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encrypted)
     (here / "key").write_bytes(pem)
     (here / "phrase").write_text("a passphrase\n")
     ran = await ctl(
@@ -53,12 +47,7 @@ async def test_statement_subject_is_the_platform_list_digest(here: Path, kind: s
     statement = read_statement(envelope)
     stated = read_release_statement(statement)
     assert is_envelope_signed_by(envelope, key.public_key())
-    assert (stated.component, stated.version, stated.counter, stated.rollback_from) == (
-        "app",
-        "2",
-        7,
-        9,
-    )
+    assert (stated.component, stated.version, stated.counter, stated.rollback_from) == ("app", "2", 7, 9)
     listed = sha256_digest(platform_list([("arm64/m1", DIGEST)]).encode())
     assert statement.subjects == {listed.removeprefix("sha256:")}
 
@@ -74,9 +63,7 @@ async def test_statement_subject_is_the_platform_list_digest(here: Path, kind: s
     ],
 )
 async def test_bad_input_signs_nothing(here: Path, words: tuple[str, ...], cause: str) -> None:
-    ran = await ctl(
-        *STATEMENT, "--counter", "7", "--signing-key", "app.tar", "--out", "out", *words
-    )
+    ran = await ctl(*STATEMENT, "--counter", "7", "--signing-key", "app.tar", "--out", "out", *words)
     assert (cause in ran.err, (here / "out").exists()) == (True, False), ran.err
 
 

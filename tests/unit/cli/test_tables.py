@@ -44,9 +44,7 @@ def test_every_table_fits_80_columns_and_loses_no_column(
     for name, headings in tables.items():
         keys = get_key_columns(headings)
         row = [
-            f"{at:02}-edge-zone-a1-gateway"
-            if at in keys
-            else f"{at:02}-start {'text ' * at}{at:02}-end"
+            f"{at:02}-edge-zone-a1-gateway" if at in keys else f"{at:02}-start {'text ' * at}{at:02}-end"
             for at in range(len(headings))
         ]
         terminal(monkeypatch, Format.TABLE).table(headings, [row], "")
@@ -105,10 +103,7 @@ def test_a_pipe_gets_one_whole_line_for_each_row(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "20")
     Output(Format.TABLE).table(HEADINGS, ROWS, "")
-    assert capsys.readouterr().out.splitlines()[1:] == [
-        f"OPEN   n1  5m   {REASON}",
-        "OPEN   n2  -    -",
-    ]
+    assert capsys.readouterr().out.splitlines()[1:] == [f"OPEN   n1  5m   {REASON}", "OPEN   n2  -    -"]
 
 
 def test_csv_has_one_table_and_no_other_text(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,8 +13,7 @@ from souverix.formatting import format_duration
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds"),
-    [("17h", 61200), ("3.75h", 13500), ("1h30m", 5400), ("250ms", 0.25), ("2d", 172800), ("0s", 0)],
+    ("text", "seconds"), [("17h", 61200), ("3.75h", 13500), ("1h30m", 5400), ("250ms", 0.25), ("2d", 172800), ("0s", 0)]
 )
 def test_durations_are_parsed(text: str, seconds: float) -> None:
     assert duration_seconds(parse_duration(text)) == seconds
@@ -27,8 +26,7 @@ def test_invalid_duration_is_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "text"),
-    [(0, "0"), (0.25, "250ms"), (45, "45s"), (13500, "3.75h"), (61200, "17h"), (-1.5, "-1.5s")],
+    ("seconds", "text"), [(0, "0"), (0.25, "250ms"), (45, "45s"), (13500, "3.75h"), (61200, "17h"), (-1.5, "-1.5s")]
 )
 def test_durations_are_formatted(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
@@ -36,15 +34,7 @@ def test_durations_are_formatted(seconds: float, text: str) -> None:
 
 @pytest.mark.parametrize(
     ("seconds_ago", "text"),
-    [
-        (0, "0s"),
-        (59, "59s"),
-        (61, "1m"),
-        (61200, "17h"),
-        (200000, "2d"),
-        (-301, "in 5m"),
-        (-0.4, "0s"),
-    ],
+    [(0, "0s"), (59, "59s"), (61, "1m"), (61200, "17h"), (200000, "2d"), (-301, "in 5m"), (-0.4, "0s")],
 )
 def test_ages_are_shown_in_whole_units(seconds_ago: float, text: str) -> None:
     shown = Timestamp()

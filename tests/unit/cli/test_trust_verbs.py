@@ -12,9 +12,7 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 KEY = "3b" * 32
 
 
-async def test_a_key_change_prints_the_key_to_grant(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_key_change_prints_the_key_to_grant(serve: Serve, controller: ScriptedController) -> None:
     reply = signing_key_pb2.PrepareSigningKeyResponse(
         controller="c", old_key_id="old1", key_id="new1", public_key=bytes.fromhex(KEY)
     )
@@ -25,13 +23,9 @@ async def test_a_key_change_prints_the_key_to_grant(
     assert ran.out.strip() == KEY
 
 
-async def test_revocation_shows_the_invalidated_events(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_revocation_shows_the_invalidated_events(serve: Serve, controller: ScriptedController) -> None:
     receipt = receipt_pb2.WriteReceipt(controller="c", domain="z")
-    reply = signing_key_pb2.RevokeControllerResponse(
-        stream_count=1, voided_event_count=17, receipt=receipt
-    )
+    reply = signing_key_pb2.RevokeControllerResponse(stream_count=1, voided_event_count=17, receipt=receipt)
     controller.on(signing_key_pb2.RevokeControllerRequest, reply)
     ran = await ctl(
         "federation", "revoke-controller", "zone-control", "--reason", "taken over",
@@ -47,20 +41,14 @@ async def test_revocation_shows_the_invalidated_events(
 
 
 @pytest.mark.parametrize("key", ["nonsense", KEY[:-2], ""])
-async def test_invalid_key_is_not_sent(
-    serve: Serve, controller: ScriptedController, key: str
-) -> None:
-    ran = await ctl(
-        "federation", "change-key", "c", "--grant", key, "--server", await serve(controller)
-    )
+async def test_invalid_key_is_not_sent(serve: Serve, controller: ScriptedController, key: str) -> None:
+    ran = await ctl("federation", "change-key", "c", "--grant", key, "--server", await serve(controller))
     assert ran.exit_code != ExitCode.OK
     assert "keygen" in ran.err
     assert not controller.requests(signing_key_pb2.GrantSigningKeyRequest)
 
 
-async def test_unapplied_batches_are_listed_with_their_reason(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_unapplied_batches_are_listed_with_their_reason(serve: Serve, controller: ScriptedController) -> None:
     run = controller_pb2.UnappliedBatch(
         name="unapplied/z/c/1/state/7/ab",
         first_sequence=5,
@@ -69,12 +57,9 @@ async def test_unapplied_batches_are_listed_with_their_reason(
         reason="KEY_UNKNOWN",
     )
     controller.on(
-        controller_pb2.ListUnappliedBatchesRequest,
-        controller_pb2.ListUnappliedBatchesResponse(batches=[run]),
+        controller_pb2.ListUnappliedBatchesRequest, controller_pb2.ListUnappliedBatchesResponse(batches=[run])
     )
-    ran = await ctl(
-        "get", "unapplied-batches", "--domain", "z", "--server", await serve(controller)
-    )
+    ran = await ctl("get", "unapplied-batches", "--domain", "z", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     for shown in (run.name, "5-7", "PENDING", "KEY_UNKNOWN"):
         assert shown in ran.out
@@ -82,21 +67,14 @@ async def test_unapplied_batches_are_listed_with_their_reason(
 
 @pytest.mark.parametrize(
     ("verb", "decision"),
-    [
-        ("accept-batch", controller_pb2.BATCH_DECISION_ACCEPT),
-        ("discard-batch", controller_pb2.BATCH_DECISION_DISCARD),
-    ],
+    [("accept-batch", controller_pb2.BATCH_DECISION_ACCEPT), ("discard-batch", controller_pb2.BATCH_DECISION_DISCARD)],
 )
 async def test_a_decision_carries_its_reason(
     serve: Serve, controller: ScriptedController, verb: str, decision: int
 ) -> None:
-    controller.on(
-        controller_pb2.DecideUnappliedBatchRequest, controller_pb2.DecideUnappliedBatchResponse()
-    )
+    controller.on(controller_pb2.DecideUnappliedBatchRequest, controller_pb2.DecideUnappliedBatchResponse())
     name = "unapplied/z/c/1/state/7/ab"
-    ran = await ctl(
-        "federation", verb, name, "--reason", "looked", "--server", await serve(controller)
-    )
+    ran = await ctl("federation", verb, name, "--reason", "looked", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     (request,) = controller.requests(controller_pb2.DecideUnappliedBatchRequest)
     assert (request.name, request.decision, request.reason) == (name, decision, "looked")

@@ -23,9 +23,7 @@ def piece(offset: int, data: bytes) -> node_pb2.DownloadBlobResponse:
     return node_pb2.DownloadBlobResponse(offset=offset, data=data, size_bytes=len(CONTENT))
 
 
-async def test_interrupted_download_resumes(
-    serve: Serve, controller: ScriptedController, tmp_path: Path
-) -> None:
+async def test_interrupted_download_resumes(serve: Serve, controller: ScriptedController, tmp_path: Path) -> None:
     held = node_pb2.Node(id="n1")
     held.inventory.blobs.add(name="packages", digest=DIGEST, size_bytes=len(CONTENT))
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))

@@ -22,32 +22,24 @@ def test_advisory_ids_are_distinguished_from_package_names() -> None:
     assert list(filter(is_vulnerability_id, f"{ids} {names}".split())) == ids.split()
 
 
-async def test_empty_result_reports_coverage_gaps(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_empty_result_reports_coverage_gaps(serve: Serve, controller: ScriptedController) -> None:
     reply = api.ListNodeVulnerabilitiesResponse(coverage=api.AdvisoryCoverage(nodes=1))
     reply.coverage.gaps.add(reason="no feed for Go", nodes=1)
     reply.coverage.feeds.add(ecosystem="PyPI", stale=True)
-    reply.coverage.feeds.add(ecosystem="npm", stale=True).content_time.FromSeconds(
-        int(time.time() - 30.01 * 86400)
-    )
+    reply.coverage.feeds.add(ecosystem="npm", stale=True).content_time.FromSeconds(int(time.time() - 30.01 * 86400))
     controller.on(api.ListNodeVulnerabilitiesRequest, reply)
     ran = await ctl("get", "vulnerabilities", "--node", "n1", "--server", await serve(controller))
     assert "unknown for 1 of 1 node: no feed for Go" in ran.out
     assert "feeds: PyPI (individual records only), npm (30d old, stale)" in ran.out
 
 
-async def test_a_domain_without_nodes_does_not_look_clean(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_a_domain_without_nodes_does_not_look_clean(serve: Serve, controller: ScriptedController) -> None:
     controller.on(api.ListVulnerabilitiesRequest, api.ListVulnerabilitiesResponse())
     ran = await ctl("get", "vulnerabilities", "--domain", "d", "--server", await serve(controller))
     assert "no nodes were checked" in ran.out
 
 
-async def test_id_missing_from_all_feeds_is_unknown(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_id_missing_from_all_feeds_is_unknown(serve: Serve, controller: ScriptedController) -> None:
     counts = artifact_pb2.ExposureCounts(nodes=2, unknown_no_feed=2)
     controller.on(api.FindVulnerableNodesRequest, api.FindVulnerableNodesResponse(counts=counts))
     ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
@@ -55,21 +47,15 @@ async def test_id_missing_from_all_feeds_is_unknown(
     assert "create advisories" in ran.err
 
 
-async def test_exemption_for_an_unknown_id_prints_a_warning(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_exemption_for_an_unknown_id_prints_a_warning(serve: Serve, controller: ScriptedController) -> None:
     exemption = vex_pb2.Exemption(spec={"vulnerability": CVE}, not_in_feeds=True)
-    controller.on(
-        vex_pb2.CreateExemptionRequest, vex_pb2.CreateExemptionResponse(exemption=exemption)
-    )
+    controller.on(vex_pb2.CreateExemptionRequest, vex_pb2.CreateExemptionResponse(exemption=exemption))
     line = f"create exemption d/e --vulnerability {CVE} --reason unused --duration 1d"
     ran = await ctl(*line.split(), "--server", await serve(controller))
     assert f"{CVE} is not in any feed on this controller" in ran.err
 
 
-async def test_information_repeated_on_each_page_is_printed_once(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_information_repeated_on_each_page_is_printed_once(serve: Serve, controller: ScriptedController) -> None:
     pages = [api.FindVulnerableNodesResponse(next_page_token=token) for token in ("next", "")]
     for node, page in zip(("n1", "n2"), pages, strict=True):
         page.nodes.add(node=node)
@@ -119,18 +105,9 @@ async def test_partial_suppression_does_not_look_complete(
 ) -> None:
     reply = api.ListVulnerabilitiesResponse()
     reply.vulnerabilities.add(id=CVE, exposure=exposure).findings.add(
-        exposure="EXPOSURE_SUPPRESSED",
-        suppression={"source": "domains/d/exemptions/e", "reason": "not affected"},
+        exposure="EXPOSURE_SUPPRESSED", suppression={"source": "domains/d/exemptions/e", "reason": "not affected"}
     )
     controller.on(api.ListVulnerabilitiesRequest, reply)
-    ran = await ctl(
-        "get",
-        "vulnerabilities",
-        "--domain",
-        "d",
-        "--suppressed",
-        "--server",
-        await serve(controller),
-    )
+    ran = await ctl("get", "vulnerabilities", "--domain", "d", "--suppressed", "--server", await serve(controller))
     assert "not affected" in ran.out
     assert ("some findings only: not affected" in ran.out) == (exposure == "EXPOSURE_AFFECTED")

@@ -30,16 +30,12 @@ async def test_retries_share_a_request_id_but_separate_writes_do_not(
     async with AsyncClient(Context(server=await serve(controller))) as client:
         assert (await client.call(request)).policy.id == "p1"
         await client.call(request)
-    first, repeated, second = (
-        each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)
-    )
+    first, repeated, second = (each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest))
     assert first == repeated != second
     assert request == policy_pb2.CreatePolicyRequest(policy_id="p1")
 
 
-async def test_error_contains_the_controllers_message(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_error_contains_the_controllers_message(serve: Serve, controller: ScriptedController) -> None:
     fail = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
     controller.on(node_pb2.GetNodeRequest, fail)
     async with AsyncClient(Context(server=await serve(controller))) as client:
@@ -81,9 +77,7 @@ async def test_the_outcome_of_a_write_is_unknown_if_any_attempt_may_have_succeed
     assert ("may or may not have been applied" in refused.value.next_step) == is_unknown
 
 
-async def test_pages_are_joined_up_to_the_limit(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_pages_are_joined_up_to_the_limit(serve: Serve, controller: ScriptedController) -> None:
     pages = [
         node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id=f"n{page}")], next_page_token=f"t{page}")
         for page in range(3)
@@ -96,9 +90,7 @@ async def test_pages_are_joined_up_to_the_limit(
     assert [(each.page_token, each.page_size) for each in asked] == [("", 2), ("t0", 1)]
 
 
-async def test_watch_resumes_from_its_last_token(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_watch_resumes_from_its_last_token(serve: Serve, controller: ScriptedController) -> None:
     mark = node_pb2.WatchNodesResponse(resume_token="t1")
     changed = node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1"))
     controller.on(node_pb2.WatchNodesRequest, [mark, UNAVAILABLE], [changed, Silence()])
@@ -120,11 +112,7 @@ async def test_a_command_is_awaited_until_all_targets_have_finished(
 ) -> None:
     issued = command_pb2.Command(name="commands/c1", target_count=2)
     controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse(command=issued))
-    first: list[command_pb2.WatchDeliveriesResponse | Silence] = [
-        step("n1", PENDING),
-        step("n2", DONE),
-        Silence(),
-    ]
+    first: list[command_pb2.WatchDeliveriesResponse | Silence] = [step("n1", PENDING), step("n2", DONE), Silence()]
     controller.on(command_pb2.WatchDeliveriesRequest, first, [step("n2", DONE), step("n1", DONE)])
     ended = command_pb2.Command(name="commands/c1", done=True)
     controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=ended))
@@ -149,10 +137,7 @@ async def test_the_example_in_the_documentation_runs(
 ) -> None:
     example = re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert example
-    controller.on(
-        node_pb2.ListNodesRequest,
-        node_pb2.ListNodesResponse(nodes=[node_pb2.Node(name="nodes/n1")]),
-    )
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[node_pb2.Node(name="nodes/n1")]))
     issued = command_pb2.Command(name="commands/c1", target_count=1)
     controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse(command=issued))
     controller.on(command_pb2.WatchDeliveriesRequest, [step("n1", DONE)])
@@ -168,9 +153,7 @@ async def test_violation_that_duplicates_the_message_prefix_is_omitted(
     serve: Serve, controller: ScriptedController
 ) -> None:
     violations = {"filter": "the fields are id, dom", "domain": "too long"}
-    invalid = Fail(
-        grpc.StatusCode.INVALID_ARGUMENT, "the fields are id, domain", violations=violations
-    )
+    invalid = Fail(grpc.StatusCode.INVALID_ARGUMENT, "the fields are id, domain", violations=violations)
     controller.on(node_pb2.ListNodesRequest, invalid)
     async with AsyncClient(Context(server=await serve(controller))) as client:
         with pytest.raises(ApiError) as refused:
@@ -178,9 +161,7 @@ async def test_violation_that_duplicates_the_message_prefix_is_omitted(
     assert refused.value.violations == ["domain: too long"]
 
 
-async def test_write_follows_the_standbys_leader_hint(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_write_follows_the_standbys_leader_hint(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
     standby, hint = ScriptedController(), {"leader_address": await serve(controller)}
     refusal = Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)

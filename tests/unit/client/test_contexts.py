@@ -9,9 +9,7 @@ import pytest
 from souverix.client import BadInput, Client, Context
 
 
-@pytest.mark.parametrize(
-    "text", ["", ",", "127.0.0.1", "127.0.0.1:", ":1", "127.0.0.1:0", "127.0.0.1:70000", "::1:x"]
-)
+@pytest.mark.parametrize("text", ["", ",", "127.0.0.1", "127.0.0.1:", ":1", "127.0.0.1:0", "127.0.0.1:70000", "::1:x"])
 def test_invalid_addresses_are_rejected(text: str) -> None:
     with pytest.raises(BadInput):
         Context(server=text).addresses()
@@ -97,12 +95,7 @@ def test_invalid_context_is_rejected(contexts: Path, line: str) -> None:
         # The credentials of the default context do not go to another server.
         ({"SERVER": "env:1"}, "", {}, ("env:1", "", 10)),
         ({}, "", {"server": "given:1"}, ("given:1", "", 10)),
-        (
-            {"CONTEXT": "field", "SERVER": "env:1", "PRINCIPAL": "user:env"},
-            "",
-            {},
-            ("field:1", "", 10),
-        ),
+        ({"CONTEXT": "field", "SERVER": "env:1", "PRINCIPAL": "user:env"}, "", {}, ("field:1", "", 10)),
         ({"CONTEXT": "field"}, "lab", {"principal": "user:given"}, ("lab:1", "user:given", 10)),
     ],
 )

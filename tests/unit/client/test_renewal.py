@@ -15,13 +15,7 @@ from souverix.client.client import create_renewer
 from souverix.client.contexts import SCHEDULE_FILE
 from souverix.trust.ca import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
-from souverix.trust.files import (
-    Credentials,
-    TrustFiles,
-    read_ca,
-    write_identity,
-    write_roots,
-)
+from souverix.trust.files import Credentials, TrustFiles, read_ca, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
@@ -53,9 +47,7 @@ class Person:
         write_roots(self.directory, authority.certificates[-1:])
         write_identity(self.directory, to_pem(key), (leaf, *authority.intermediates))
         self.first = self.credentials
-        self.context = Context(
-            server=zone.federation.address(DOMAIN), tls=str(self.directory), auto_renew=False
-        )
+        self.context = Context(server=zone.federation.address(DOMAIN), tls=str(self.directory), auto_renew=False)
         self.notes: list[str] = []
 
     @property
@@ -70,9 +62,7 @@ class Person:
             return client.call(access_pb2.WhoAmIRequest()).principal
 
 
-async def test_concurrent_invocations_renew_once_with_a_new_key_and_the_same_lifetime(
-    zone: Enrolling,
-) -> None:
+async def test_concurrent_invocations_renew_once_with_a_new_key_and_the_same_lifetime(zone: Enrolling) -> None:
     alice = Person(zone, 0.5)
     await asyncio.gather(*(alice.runs() for _ in range(4)))
 
@@ -94,9 +84,7 @@ async def test_recently_issued_certificate_is_not_renewed(zone: Enrolling) -> No
     assert refused.value.reason == "RENEWAL_TOO_EARLY"
 
 
-async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(
-    zone: Enrolling,
-) -> None:
+async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(zone: Enrolling) -> None:
     bob = Person(zone, 0.7, "bob")
     await bob.runs()
     await bob.runs()
@@ -106,15 +94,11 @@ async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(
     assert "no role" in note
 
 
-async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(
-    zone: Enrolling,
-) -> None:
+async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(zone: Enrolling) -> None:
     alice = Person(zone, 0.5)
     await alice.runs()
     await zone.stub.RevokeCertificate(
-        revocation_pb2.RevokeCertificateRequest(
-            fingerprint=fingerprint(alice.first.leaf), reason="stolen"
-        )
+        revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(alice.first.leaf), reason="stolen")
     )
     with pytest.raises(ApiError) as refused:
         await asyncio.to_thread(create_renewer(alice.context).renew)
@@ -124,9 +108,7 @@ async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(
 async def test_renewal_requires_the_certificates_key(zone: Enrolling) -> None:
     alice, key = Person(zone, 0.5), new_tls_key()
     request = new_csr(key)
-    call = enrollment_pb2.RenewUserCertificateRequest(
-        request=request, signature=sign(key, b"", request)
-    )
+    call = enrollment_pb2.RenewUserCertificateRequest(request=request, signature=sign(key, b"", request))
 
     def send() -> None:
         with Client(alice.context) as client:

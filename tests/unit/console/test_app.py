@@ -37,9 +37,7 @@ def test_return_url_cannot_point_to_another_host(address: str) -> None:
     assert sanitize_local_url(CONFLICTS) == CONFLICTS
 
 
-async def test_cached_data_is_hidden_after_access_is_denied(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_cached_data_is_hidden_after_access_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter(
         [
             conflict_pb2.ListConflictsResponse(),
@@ -62,9 +60,7 @@ async def test_cached_data_is_hidden_after_access_is_denied(
     assert shown == [True, True, False, False]
 
 
-async def test_open_page_stops_polling_after_access_is_denied(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_open_page_stops_polling_after_access_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     async def call(*_: object) -> None:
         raise ApiError(StatusCode.PERMISSION_DENIED, "no", "", "")
 
@@ -79,9 +75,7 @@ async def test_out_of_range_time_is_rejected() -> None:
     assert "Invalid request" in await update(console, f"{CONFLICTS}?at=0001-01-01T00:00%252B10:00")
 
 
-async def test_open_page_stays_live_while_the_controller_is_unresponsive(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_open_page_stays_live_while_the_controller_is_unresponsive(monkeypatch: pytest.MonkeyPatch) -> None:
     waiting = []
 
     async def call(*_: object) -> None:
@@ -97,9 +91,7 @@ async def test_open_page_stays_live_while_the_controller_is_unresponsive(
     assert len(waiting) == MAX_CONCURRENT_LOADS, "one person does not use up the program"
 
 
-async def test_sign_out_during_rendering_discards_the_page_update(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_sign_out_during_rendering_discards_the_page_update(monkeypatch: pytest.MonkeyPatch) -> None:
     async def call(*_: object) -> None:
         raise asyncio.CancelledError  # as gRPC does when the client is closed
 
@@ -108,9 +100,7 @@ async def test_sign_out_during_rendering_discards_the_page_update(
     assert await update(console) == ""
 
 
-async def test_slow_page_is_rendered_once_for_all_windows_and_delivered_later(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_slow_page_is_rendered_once_for_all_windows_and_delivered_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "WAIT_S", 0)
     monkeypatch.setattr(live, "TICK_S", 0)
     made: list[asyncio.Future[str]] = []

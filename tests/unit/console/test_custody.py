@@ -29,9 +29,7 @@ def test_every_link_is_unknown_without_evidence() -> None:
         ("EXPIRED", "HARDWARE", "unknown"),
     ],
 )
-def test_attestation_needs_a_current_quote_from_a_genuine_tpm(
-    state: str, boot: str, mark: str
-) -> None:
+def test_attestation_needs_a_current_quote_from_a_genuine_tpm(state: str, boot: str, mark: str) -> None:
     trust = {
         "runtime_attestation": {"integrity_state": f"INTEGRITY_STATE_{state}"},
         "steps": [{"name": "boot", "basis": f"TRUST_BASIS_{boot}"}],
@@ -55,17 +53,10 @@ def test_identity_fails_if_any_step_fails(origin: str, mark: str) -> None:
         ("UNVERIFIED", "sip-2", "failed"),
     ],
 )
-def test_software_is_as_weak_as_its_weakest_component(
-    verdict: str, artifact: str, mark: str
-) -> None:
+def test_software_is_as_weak_as_its_weakest_component(verdict: str, artifact: str, mark: str) -> None:
     components = [
         {"name": "os", "version": "1", "verdict": "COMPONENT_VERDICT_VERIFIED"},
-        {
-            "name": "sip",
-            "version": "2",
-            "verdict": f"COMPONENT_VERDICT_{verdict}",
-            "artifact": artifact,
-        },
+        {"name": "sip", "version": "2", "verdict": f"COMPONENT_VERDICT_{verdict}", "artifact": artifact},
     ]
     assert read_marks(supply_chain={"components": components})["Software signatures"] == mark
 

@@ -10,8 +10,7 @@ from souverix.v1 import domain_pb2
 
 
 @pytest.mark.parametrize(
-    ("part", "shown"),
-    [(0, "0"), (1, "< 0.1"), (995_000, "99.5"), (999_999, "> 99.9"), (1_000_000, "100")],
+    ("part", "shown"), [(0, "0"), (1, "< 0.1"), (995_000, "99.5"), (999_999, "> 99.9"), (1_000_000, "100")]
 )
 def test_percentage_is_never_rounded_to_0_or_100(part: int, shown: str) -> None:
     assert format_percent(part, 1_000_000) == f"{shown} %"
@@ -22,9 +21,7 @@ def test_api_messages_are_humanized() -> None:
     assert humanize_message(said) == "n1 is edge cached since 1 Jan 2026, 08:00 UTC."
 
 
-@pytest.mark.parametrize(
-    "text", ['"LIVE"', "stage=LIVE", "/srv/nodes/n1", "HTTP_PROXY", "2026-13-45T10:00"]
-)
+@pytest.mark.parametrize("text", ['"LIVE"', "stage=LIVE", "/srv/nodes/n1", "HTTP_PROXY", "2026-13-45T10:00"])
 def test_data_values_in_messages_are_preserved(text: str) -> None:
     assert humanize_message(text) == text
 

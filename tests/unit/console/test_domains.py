@@ -12,9 +12,7 @@ def test_only_values_above_the_normal_range_are_highlighted() -> None:
         domain_pb2.ModeCount(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, node_count=1000),
         domain_pb2.ModeCount(mode=connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED, node_count=200),
     ]
-    summary = domain_pb2.DomainSummary(
-        modes=modes, drift=drift_pb2.DriftSums(drifting_node_count=12)
-    )
+    summary = domain_pb2.DomainSummary(modes=modes, drift=drift_pb2.DriftSums(drifting_node_count=12))
     domain = domain_pb2.Domain(summary=summary)
     assert describe_anomalies(domain) == []  # Too little was measured.
     domain.usual_node_counts.drifting_node_count = 12

@@ -13,9 +13,7 @@ from souverix.console.view import PageView
 from souverix.v1 import access_pb2, enrollment_pb2
 
 
-async def test_reason_for_a_rejected_tpm_certificate_is_shown_and_escaped(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_reason_for_a_rejected_tpm_certificate_is_shown_and_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     enrollment = enrollment_pb2.Enrollment(
         domain="global",
         stage=enrollment_pb2.ENROLLMENT_STAGE_PENDING,

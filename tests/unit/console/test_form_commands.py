@@ -36,9 +36,7 @@ class Offline(AsyncClient):
         raise ClientError("offline")
 
 
-async def test_no_field_of_any_form_opens_a_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_no_field_of_any_form_opens_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     marker, opened = tmp_path / "marker", list[str]()
     marker.write_text("{}")
 
@@ -59,22 +57,16 @@ async def test_no_field_of_any_form_opens_a_file(
             values = [f"{marker}", f"a={marker}"]
             for value in values + [f"@{marker}", f"--file={marker}"] * (name in line.fields):
                 with suppress(ClientError):
-                    if (runs := line.build_runs({**valid, name: [value]})) != line.build_runs(
-                        valid
-                    ):
+                    if (runs := line.build_runs({**valid, name: [value]})) != line.build_runs(valid):
                         await runner.run_command(client, line, runs, {})
             assert str(marker) not in opened, (action.command, name)
     # The same watch does see a file that a command reads.
     with suppress(ClientError):
-        await runner.run_command(
-            client, CommandLine(FORMS["create-job"]), {"": ["a/b", f"--file={marker}"]}, {}
-        )
+        await runner.run_command(client, CommandLine(FORMS["create-job"]), {"": ["a/b", f"--file={marker}"]}, {})
     assert str(marker) in opened
 
 
-@pytest.mark.parametrize(
-    "name", ["file", "config-file", "secret", "server", "context", "otlp-endpoint", "yes"]
-)
+@pytest.mark.parametrize("name", ["file", "config-file", "secret", "server", "context", "otlp-endpoint", "yes"])
 def test_form_cannot_expose_an_option_that_accesses_the_host(name: str) -> None:
     with pytest.raises(TypeError, match=name):
         CommandLine(FormAction("", "", "create policy {name}", [Field(name)]))
@@ -95,9 +87,7 @@ def test_a_name_cannot_become_an_option(name: str) -> None:
 async def test_no_request_is_sent_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "MAX_RUN_S", 0)
     with pytest.raises(WaitedTooLong):
-        await runner.run_command(
-            Offline(Context(server="127.0.0.1:1")), CommandLine(FORMS["ping"]), {"a": ["a"]}, {}
-        )
+        await runner.run_command(Offline(Context(server="127.0.0.1:1")), CommandLine(FORMS["ping"]), {"a": ["a"]}, {})
 
 
 @pytest.mark.parametrize("write_id", ["", "confirmed"], ids=["preview", "write"])

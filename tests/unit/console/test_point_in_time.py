@@ -28,8 +28,5 @@ def test_time_is_preserved_and_actions_are_disabled(given: str, expected: str) -
 
 
 def test_link_to_the_live_view_preserves_other_parameters() -> None:
-    assert (
-        live_view_url(f"/domains/a/nodes?filter=id+%3D+n1&at={AT}")
-        == "/domains/a/nodes?filter=id+%3D+n1"
-    )
+    assert live_view_url(f"/domains/a/nodes?filter=id+%3D+n1&at={AT}") == "/domains/a/nodes?filter=id+%3D+n1"
     assert live_view_url(f"/?at={AT}") == "/"

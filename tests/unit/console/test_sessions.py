@@ -32,9 +32,7 @@ async def test_each_user_has_a_separate_console(open_sessions: SessionStore) -> 
     assert his is not hers
 
 
-async def test_console_uses_the_newest_token_among_active_sessions(
-    open_sessions: SessionStore,
-) -> None:
+async def test_console_uses_the_newest_token_among_active_sessions(open_sessions: SessionStore) -> None:
     await open_sessions.create(signed_in("alice", "a.b.old"))
     newer = await open_sessions.create(signed_in("alice", "a.b.new", life_s=700))
     console = await open_sessions.get_console(newer)
@@ -46,9 +44,7 @@ async def test_console_uses_the_newest_token_among_active_sessions(
     assert "authorization" not in dict(console.client.context.metadata())
 
 
-async def test_ending_a_session_discards_only_its_own_bundle_files(
-    open_sessions: SessionStore,
-) -> None:
+async def test_ending_a_session_discards_only_its_own_bundle_files(open_sessions: SessionStore) -> None:
     ended, other = [await open_sessions.create(signed_in("alice")) for _ in range(2)]
     console = await open_sessions.get_console(ended)
     assert console is not None
@@ -82,9 +78,7 @@ async def test_one_user_cannot_sign_out_other_users(
     assert found == [True, False, True, True]
 
 
-async def test_requests_do_not_wait_for_the_provider_while_the_token_is_valid(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_requests_do_not_wait_for_the_provider_while_the_token_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     answer: asyncio.Future[UserTokens] = asyncio.get_running_loop().create_future()
     asked = []
 

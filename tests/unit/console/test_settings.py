@@ -23,14 +23,7 @@ def test_remote_access_requires_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "url",
-    [
-        "http://console.example.net",
-        "console.example.net",
-        "https://a.net/console",
-        "https://",
-        "https://[",
-    ],
+    "url", ["http://console.example.net", "console.example.net", "https://a.net/console", "https://", "https://["]
 )
 def test_public_url_must_use_https_and_have_no_path(tmp_path: Path, url: str) -> None:
     with pytest.raises(ValueError, match="public_url"):

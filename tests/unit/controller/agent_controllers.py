@@ -7,12 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from controller.config.sections import (
-    AccessSection,
-    AgentsSection,
-    ConnectivitySection,
-    TlsSection,
-)
+from controller.config.sections import AccessSection, AgentsSection, ConnectivitySection, TlsSection
 from controller.features import access, attestation, commands, nodes
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import LINK_STATE
@@ -40,9 +35,7 @@ class Directory:
     `certificates` it uses TLS.
     """
 
-    def __init__(
-        self, path: Path, certificates: CertificateTree | None = None, **agents: Any
-    ) -> None:
+    def __init__(self, path: Path, certificates: CertificateTree | None = None, **agents: Any) -> None:
         self.path = path
         self.certificates = certificates
         self.signer = Ed25519Signer.generate()
@@ -51,9 +44,7 @@ class Directory:
         path.mkdir(parents=True, exist_ok=True)
 
     @contextlib.asynccontextmanager
-    async def served(
-        self, replica: str = "r1", *, standby: bool = False
-    ) -> AsyncIterator[Controller]:
+    async def served(self, replica: str = "r1", *, standby: bool = False) -> AsyncIterator[Controller]:
         """Serves a replica. Unless it is a `standby`, it is leader and has its bootstrap record."""
         tls = None
         if self.certificates is not None:
@@ -69,9 +60,7 @@ class Directory:
             tls=tls,
             access=AccessSection("off"),
         )
-        controller = Controller(
-            config, self.signer, FEATURES, scripted=ScriptedLinks(), certificates=self.certificates
-        )
+        controller = Controller(config, self.signer, FEATURES, scripted=ScriptedLinks(), certificates=self.certificates)
         controller.log_path = self.path / "log.sqlite"
         try:
             await controller.start(standby=standby)

@@ -30,9 +30,7 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 def build_run(signer: Ed25519Signer, stamp: int) -> event_pb2.Run:
     """Returns a run with the zone's first entry, "late"."""
     record = audit_pb2.AuditRecord(action="late")
-    events = [
-        event_pb2.Event(stamp=stamp, subject="audit/zone-control", audit=record).SerializeToString()
-    ]
+    events = [event_pb2.Event(stamp=stamp, subject="audit/zone-control", audit=record).SerializeToString()]
     return event_pb2.Run(
         stream=stream_to_message(ZONE_STREAM),
         first_sequence=1,
@@ -45,9 +43,7 @@ def build_run(signer: Ed25519Signer, stamp: int) -> event_pb2.Run:
 async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event_pb2.Run:
     """The stored entry "late", whose signing key is unknown (pending) or does not match the signature (quarantined)."""
     signer = Ed25519Signer.generate()
-    await root.declare(
-        "zone", "global", "zone-control", master="zone-control", signer=Ed25519Signer.generate()
-    )
+    await root.declare("zone", "global", "zone-control", master="zone-control", signer=Ed25519Signer.generate())
     run = build_run(signer, stamp=1)
     run.seal.signature = bytes(64)
     await root.submit(lambda proposal: proposal.receive("zone-control", run))
@@ -58,9 +54,7 @@ async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event
     return run
 
 
-async def decide(
-    root: Controller, run: event_pb2.Run, decision: controller_pb2.BatchDecision
-) -> None:
+async def decide(root: Controller, run: event_pb2.Run, decision: controller_pb2.BatchDecision) -> None:
     body = facts_pb2.UnappliedBatchDecision(
         controller=run.stream.controller,
         domain=run.stream.domain,

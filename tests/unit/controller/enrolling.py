@@ -53,9 +53,7 @@ class Enrolling:
 
     async def token(self, kind: Any = NODE, **spec: Any) -> str:
         """Creates a token and returns its secret."""
-        request = enrollment_pb2.CreateJoinTokenRequest(
-            spec=enrollment_pb2.JoinTokenSpec(kind=kind, **spec)
-        )
+        request = enrollment_pb2.CreateJoinTokenRequest(spec=enrollment_pb2.JoinTokenSpec(kind=kind, **spec))
         reply = await self.stub.CreateJoinToken(request, timeout=DEADLINE_S)
         assert reply.root_fingerprint == self.federation.certificates.root_fingerprint
         secret: str = reply.secret
@@ -74,17 +72,13 @@ class Enrolling:
     def refused(self) -> list[str]:
         """Returns the reasons of refused enrollments in the audit log."""
         return [
-            item.write.body().reason
-            for item in self.replica.state.audits
-            if "JoinService" in item.write.body().action
+            item.write.body().reason for item in self.replica.state.audits if "JoinService" in item.write.body().action
         ]
 
 
 def laid_out(directory: Path, **options: Any) -> LocalFederation:
     """Creates the files of a root's controller that enrolls machines."""
-    federation = LocalFederation(
-        directory, [PLAN], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN], **options
-    )
+    federation = LocalFederation(directory, [PLAN], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN], **options)
     federation.lay_out()
     return federation
 
@@ -104,12 +98,7 @@ async def enrolling(federation: LocalFederation) -> AsyncIterator[Enrolling]:
         tls = ClientTls(roots, certificates.client_tls(DOMAIN).server_name)
         async with open_channel(listener, (), tls) as newcomers:
             await newcomers.channel_ready()
-            yield Enrolling(
-                federation,
-                replica,
-                Stub(channel),
-                Stub(newcomers),
-            )
+            yield Enrolling(federation, replica, Stub(channel), Stub(newcomers))
 
 
 def kept(directory: Path, key: TlsKey, issued: IssuedChain) -> Path:

@@ -103,10 +103,6 @@ def write_node(proposal: Proposal, domain: str, number: int) -> None:
     )
     if number == 1:
         enrollment.tpm.case = tpm_pb2.TPM_CASE_CLEARED
-    proposal.write(
-        domain, f"enrollments/n{number}", aspects.ENROLLMENT, enrollment, principal="user:a"
-    )
+    proposal.write(domain, f"enrollments/n{number}", aspects.ENROLLMENT, enrollment, principal="user:a")
     for aspect, fields in records.items():
-        proposal.write(
-            domain, f"nodes/n{number}", aspect, aspect.message(**fields), principal="user:a"
-        )
+        proposal.write(domain, f"nodes/n{number}", aspect, aspect.message(**fields), principal="user:a")

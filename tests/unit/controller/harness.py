@@ -15,24 +15,13 @@ import grpc
 
 from controller.app import FEATURES, assemble
 from controller.auth.caller import Caller
-from controller.config.sections import (
-    ControllerConfig,
-    ControllerSection,
-    ListenSection,
-    TrustSection,
-)
+from controller.config.sections import ControllerConfig, ControllerSection, ListenSection, TrustSection
 from controller.eventlog.port import Log
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature, Host
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
-from federation.events.aspects import (
-    CERTIFICATE_AUTHORITY,
-    EXISTENCE,
-    GENESIS,
-    NODE_SPEC,
-    PLACEMENT,
-)
+from federation.events.aspects import CERTIFICATE_AUTHORITY, EXISTENCE, GENESIS, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect, Key
 from federation.rules.restrictions import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
@@ -65,9 +54,7 @@ def as_caller(principal: str = "user:alice") -> Caller:
 
 def client_tls(shown: Credentials) -> ClientTls:
     """Returns the TLS settings of a member for a call to the root's controller."""
-    return ClientTls.from_credentials(
-        shown, get_domain_dns_name((ROOT,), shown.identity.trust_domain)
-    )
+    return ClientTls.from_credentials(shown, get_domain_dns_name((ROOT,), shown.identity.trust_domain))
 
 
 def config_of(
@@ -184,9 +171,7 @@ class Controller:
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
-    async def start(
-        self, known_invalidations: KnownInvalidations | None = None, *, standby: bool = False
-    ) -> None:
+    async def start(self, known_invalidations: KnownInvalidations | None = None, *, standby: bool = False) -> None:
         """Starts it, and waits until it serves and, unless it is a `standby`, is leader or has failed.
 
         With `known_invalidations`, it replays its whole log. Raises what ends it before it serves.
@@ -274,9 +259,7 @@ class Controller:
         """Commits what `decide` drafts."""
         return (await self.replica.journal().submit(decide)).value
 
-    async def write(
-        self, key: Key, body: Any, principal: str = "user:alice", **options: Any
-    ) -> None:
+    async def write(self, key: Key, body: Any, principal: str = "user:alice", **options: Any) -> None:
         """Commits one event, like a client's write."""
         await self.submit(lambda p: p.write(*key, body, principal=principal, **options))
 
@@ -364,6 +347,4 @@ class Controller:
     def session_up(self) -> bool:
         """Returns whether the session with the parent exchanges events, and the domain's authority has arrived."""
         parent, known = self.links.parent, self.state.authority.records
-        return (
-            parent is not None and parent.session.phase.value == "syncing" and self.domain in known
-        )
+        return parent is not None and parent.session.phase.value == "syncing" and self.domain in known

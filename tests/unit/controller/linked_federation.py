@@ -91,14 +91,10 @@ class Tree:
             genesis.write_bytes(signed.SerializeToString())
         config = ControllerConfig(
             ControllerSection(controller, domain, directory),
-            TrustSection(
-                self.root.public_key.hex(), directory / "key.pem", "" if parent else str(genesis)
-            ),
+            TrustSection(self.root.public_key.hex(), directory / "key.pem", "" if parent else str(genesis)),
             ListenSection(f"127.0.0.1:{free_port()}"),
             LogSection(kind="sqlite", lease_ttl_s=2.0),
-            parent=ParentSection(self.places[parent].name, (dial or self.places[parent].address,))
-            if parent
-            else None,
+            parent=ParentSection(self.places[parent].name, (dial or self.places[parent].address,)) if parent else None,
         )
         if parent:
             sync = sync or SyncSection()

@@ -82,9 +82,7 @@ STREAM_S = 0.03
 
 def request_for(method: str, fields: dict[str, Any]) -> Any:
     """Returns a request with fields in their JSON form."""
-    return json_format.ParseDict(
-        fields, message_factory.GetMessageClass(METHODS[method].input_type)()
-    )
+    return json_format.ParseDict(fields, message_factory.GetMessageClass(METHODS[method].input_type)())
 
 
 @dataclass
@@ -146,11 +144,7 @@ class Neighbours:
         self.is_cut = True
         zone, region = self.tree["zone-a"].links, self.tree["region"].links
         await until(
-            lambda: (
-                not zone.get_active_sessions()
-                and "zone-a-control" not in region.get_active_sessions()
-            ),
-            "a cut",
+            lambda: not zone.get_active_sessions() and "zone-a-control" not in region.get_active_sessions(), "a cut"
         )
 
     async def heal(self) -> None:
@@ -168,18 +162,14 @@ class Neighbours:
     async def sync(self) -> None:
         """Returns when a new write has crossed each link that is not cut, in both directions."""
         zones = ["zone-b"] if self.is_cut else ["zone-a", "zone-b"]
-        for _ in range(
-            2
-        ):  # Controllers answer to what arrives, such as with the record of a conflict.
+        for _ in range(2):  # Controllers answer to what arrives, such as with the record of a conflict.
             probe = f"probe-{next(self._numbers)}"
             for domain in ("global", *zones):
                 fields = {"domain": domain, "policy_id": probe, "spec": {"tags": ["no-node"]}}
                 await self.as_root(domain, "CreatePolicy", **fields)
             ways = [way for zone in zones for way in ((zone, "global"), ("global", zone))]
             await until(
-                lambda probe=probe, ways=ways: all(
-                    self.tree[to].knows(of, probe) for of, to in ways
-                ),  # type: ignore[misc]
+                lambda probe=probe, ways=ways: all(self.tree[to].knows(of, probe) for of, to in ways),  # type: ignore[misc]
                 f"a write over each link: {ways}",
             )
 
@@ -203,12 +193,8 @@ class Neighbours:
                     fields["view"] = "NODE_VIEW_FULL"
                 reply = await self.as_root(at, f"List{kind}", **fields)
                 listed = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
-                view[f"{kind} at {at}"] = {
-                    each.name: each.spec for each in listed if "/probe-" not in each.name
-                }
-            revisions = await self.as_root(
-                at, "ListPolicyRevisions", name="domains/zone-b/policies/one"
-            )
+                view[f"{kind} at {at}"] = {each.name: each.spec for each in listed if "/probe-" not in each.name}
+            revisions = await self.as_root(at, "ListPolicyRevisions", name="domains/zone-b/policies/one")
             view[f"revisions at {at}"] = list(revisions.revisions)
             commands = (await self.as_root(at, "ListCommands", domain="zone-b")).commands
             view[f"commands at {at}"] = {each.name: each.etag for each in commands}
@@ -221,11 +207,7 @@ class Neighbours:
 
     async def write(self, at: str, key: Key, body: Message) -> None:
         """Commits one event, as a node's report or a write under autonomy does."""
-        await (
-            self.tree[at]
-            .replica.journal()
-            .submit(lambda proposal: proposal.write(*key, body, principal="user:root"))
-        )
+        await self.tree[at].replica.journal().submit(lambda proposal: proposal.write(*key, body, principal="user:root"))
 
     async def _report(self, at: str, domain: str, node: str, versions: Iterable[str]) -> None:
         for version in versions:
@@ -271,9 +253,7 @@ class Neighbours:
             },
         }
         for (method, id_field), declared in resources.items():
-            await self.as_root(
-                "zone-b", method, domain="zone-b", spec=declared, **{id_field: "one"}
-            )
+            await self.as_root("zone-b", method, domain="zone-b", spec=declared, **{id_field: "one"})
         command = {"targets": {"nodes": ["b2"]}, "action": {"ping": {}}, "reason": MARK}
         await self.as_root("zone-b", "IssueCommand", **command)
 
@@ -289,14 +269,9 @@ class Neighbours:
             "pin": {
                 "tags": ["pinned"],
                 "enforced": True,
-                "components": {
-                    "app": {"target_version": PINNED_VERSION, "configuration": {"tls": "on"}}
-                },
+                "components": {"app": {"target_version": PINNED_VERSION, "configuration": {"tls": "on"}}},
             },
-            "core": {
-                "tags": ["core"],
-                "components": {"app": {"configuration": {"password": MARK_OF_GLOBAL}}},
-            },
+            "core": {"tags": ["core"], "components": {"app": {"configuration": {"password": MARK_OF_GLOBAL}}}},
         }
         for name, spec in policies.items():
             await self.as_root("global", "CreatePolicy", domain="global", policy_id=name, spec=spec)
@@ -305,9 +280,7 @@ class Neighbours:
         await self.cut()
         key = Key("zone-a", "bindings/operator", ROLE_BINDING)
         for at, role in (("region", options_pb2.ROLE_DOMAIN_ADMIN), ("zone-a", ROLES["operator"])):
-            await self.write(
-                at, key, access_pb2.RoleBindingSpec(role=role, members=["user:operator"])
-            )
+            await self.write(at, key, access_pb2.RoleBindingSpec(role=role, members=["user:operator"]))
             written_ms = wall_clock_ms()
             await until(lambda ms=written_ms: wall_clock_ms() > ms, "a later timestamp")  # type: ignore[misc]
         await self.heal()

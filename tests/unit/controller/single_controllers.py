@@ -34,9 +34,7 @@ from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
-from souverix.v1 import (
-    authority_pb2,
-)
+from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
 
@@ -67,19 +65,14 @@ async def root_served(
     """The root's controller, "global-control", with its bootstrap record and these sections of its settings."""
     root_signer = Ed25519Signer.generate()
     config = config_of("global-control", ROOT, directory, root_signer.public_key, **sections)
-    async with Controller(
-        config, Ed25519Signer.generate(), features, scripted=ScriptedLinks()
-    ) as controller:
+    async with Controller(config, Ed25519Signer.generate(), features, scripted=ScriptedLinks()) as controller:
         await controller.write_genesis(root_signer)
         yield controller
 
 
 @contextlib.asynccontextmanager
 async def zone_served(
-    directory: Path,
-    autonomy: authority_pb2.Autonomy,
-    master: str = "",
-    features: Sequence[Feature] = FEATURES,
+    directory: Path, autonomy: authority_pb2.Autonomy, master: str = "", features: Sequence[Feature] = FEATURES
 ) -> AsyncIterator[tuple[Controller, MemoryController]]:
     """A zone's controller, "edge-a1-control", and its parent in memory. `master`: the parent is the zone's
     master-of-record.
@@ -118,6 +111,4 @@ async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorIn
 
 async def report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:
     """Writes what the node n1 reports."""
-    await root.replica.journal().submit(
-        lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1")
-    )
+    await root.replica.journal().submit(lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1"))

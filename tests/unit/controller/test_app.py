@@ -120,9 +120,7 @@ async def test_stopping_before_serving_leaks_no_task(laid_out: LocalFederation) 
     assert not left
 
 
-async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(
-    laid_out: LocalFederation,
-) -> None:
+async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(laid_out: LocalFederation) -> None:
     leader_tasks: list[asyncio.Task[Any] | None] = []
     close = Journal.close
 
@@ -151,14 +149,10 @@ async def test_fatal_replica_error_propagates(laid_out: LocalFederation) -> None
 
 @pytest.mark.parametrize("task", ["ContinuityGuard.run", "LiveColumns.run", "LogFreshness.run"])
 @pytest.mark.parametrize(
-    ("error", "message"),
-    [(RuntimeError("broken"), "broken"), (asyncio.CancelledError(), "cancelled unexpectedly")],
+    ("error", "message"), [(RuntimeError("broken"), "broken"), (asyncio.CancelledError(), "cancelled unexpectedly")]
 )
 async def test_the_failure_of_an_essential_task_stops_the_controller(
     laid_out: LocalFederation, task: str, error: BaseException, message: str
 ) -> None:
-    with (
-        patch(f"controller.replica.replica.{task}", side_effect=error),
-        pytest.raises(RuntimeError, match=message),
-    ):
+    with patch(f"controller.replica.replica.{task}", side_effect=error), pytest.raises(RuntimeError, match=message):
         await live(laid_out)

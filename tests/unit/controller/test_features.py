@@ -11,13 +11,7 @@ import pytest
 
 import controller.features
 from controller.app import FEATURES, assemble
-from controller.config.sections import (
-    ControllerConfig,
-    ControllerSection,
-    ListenSection,
-    LogSection,
-    TrustSection,
-)
+from controller.config.sections import ControllerConfig, ControllerSection, ListenSection, LogSection, TrustSection
 from controller.features import advisories, policies, supply
 from controller.features.attention.feed import AttentionFeed
 from controller.features.policies.api import PolicyMethods
@@ -51,9 +45,7 @@ def test_every_feature_is_listed_once() -> None:
 
 
 @pytest.mark.parametrize("install", FEATURES, ids=lambda install: install.__module__)
-async def test_a_feature_starts_without_the_others(
-    config: ControllerConfig, install: Feature
-) -> None:
+async def test_a_feature_starts_without_the_others(config: ControllerConfig, install: Feature) -> None:
     async with assemble(config, [*NEEDS.get(install, ()), install]) as host:
         host.start()
         await host.wait_until_serving()
@@ -85,9 +77,7 @@ async def test_failing_task_stops_the_replica(config: ControllerConfig) -> None:
 
 def test_only_the_replica_sets_its_fields() -> None:
     assignment = re.compile(r"replica\.\w+(?:\.\w+)* [-+]?= .*")
-    assert not {
-        path: found for path, text in SOURCES.items() if (found := assignment.findall(text))
-    }
+    assert not {path: found for path, text in SOURCES.items() if (found := assignment.findall(text))}
 
 
 def test_the_replica_has_no_field_that_only_features_use() -> None:
@@ -98,6 +88,5 @@ def test_the_replica_has_no_field_that_only_features_use() -> None:
     assert not [
         field
         for field in fields
-        if len(re.findall(rf"self\.{field}\b", replica)) == 1
-        and not re.search(rf"replica\.{field}\b", core)
+        if len(re.findall(rf"self\.{field}\b", replica)) == 1 and not re.search(rf"replica\.{field}\b", core)
     ]

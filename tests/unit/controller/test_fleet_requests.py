@@ -81,12 +81,8 @@ async def test_deleting_an_artifact_reads_only_nodes_that_may_use_it(
         subject, digest = f"artifacts/v{version[0]}", sha256_digest(version.encode())
         spec = artifact_pb2.ArtifactSpec(component="app", version=version, digest=digest)
         await root.write(Key(ROOT, subject, aspects.ARTIFACT), spec)
-        await root.write(
-            Key(ROOT, subject, aspects.EXISTENCE), aspects.EXISTENCE.message(exists=True)
-        )
-        await root.stub.DeleteArtifact(
-            artifact_pb2.DeleteArtifactRequest(name=f"domains/{ROOT}/{subject}")
-        )
+        await root.write(Key(ROOT, subject, aspects.EXISTENCE), aspects.EXISTENCE.message(exists=True))
+        await root.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=f"domains/{ROOT}/{subject}"))
 
     visits = Visits(monkeypatch, root)
     await delete("0.9.0")
@@ -95,17 +91,13 @@ async def test_deleting_an_artifact_reads_only_nodes_that_may_use_it(
         await delete("1.0.0")
 
 
-async def test_listing_nodes_does_not_enumerate_stale_rows(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_listing_nodes_does_not_enumerate_stale_rows(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes, visits = root.replica.nodes, Visits(monkeypatch, root)
     monkeypatch.setattr(nodes, "refresh_slice", lambda limit: False)
     nodes.columns.mark_stale(nodes.columns.column("present"))
     nodes.columns.column("health").fill(node_pb2.RUNTIME_HEALTH_FAILED)
 
-    reply = await root.stub.ListNodes(
-        node_pb2.ListNodesRequest(page_size=1, view="NODE_VIEW_BASIC")
-    )
+    reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=1, view="NODE_VIEW_BASIC"))
 
     assert reply.nodes[0].actual_state.runtime.health != node_pb2.RUNTIME_HEALTH_FAILED
     assert visits.take_count() <= MAX_VISITED
@@ -138,9 +130,7 @@ async def test_deleted_nodes_with_the_same_blobs_are_read_once(
         for subject, digest in digests.items():
             inventory = aspects.INVENTORY.message(blobs=[{"name": "packages", "digest": digest}])
             proposal.write(ROOT, subject, aspects.INVENTORY, inventory, principal="user:a")
-            proposal.write(
-                ROOT, subject, aspects.EXISTENCE, aspects.EXISTENCE.message(), principal="user:a"
-            )
+            proposal.write(ROOT, subject, aspects.EXISTENCE, aspects.EXISTENCE.message(), principal="user:a")
 
     await root.submit(write_deleted_nodes)
     await root.clock.advance(seconds=10)
@@ -162,9 +152,7 @@ async def test_deleted_nodes_with_the_same_blobs_are_read_once(
     assert visits.take_count() <= MAX_VISITED
 
 
-async def test_bundle_export_reads_nodes_in_slices(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_bundle_export_reads_nodes_in_slices(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(required_content, "NODES_PER_SLICE", SLICE_SIZE)
     spec = artifact_pb2.ArtifactSpec(component="app", version="2.0.0", digest=sha256_digest(b"2"))
     await root.write(Key(ROOT, "artifacts/v2", aspects.ARTIFACT), spec)
@@ -176,9 +164,7 @@ async def test_bundle_export_reads_nodes_in_slices(
 
 
 @pytest.mark.parametrize("start", ["current", "stale", "resumed"])
-async def test_node_watch_starts_in_slices(
-    root: Controller, monkeypatch: pytest.MonkeyPatch, start: str
-) -> None:
+async def test_node_watch_starts_in_slices(root: Controller, monkeypatch: pytest.MonkeyPatch, start: str) -> None:
     monkeypatch.setattr(sliced_scan, "NAMES_PER_SLICE", SLICE_SIZE)
     monkeypatch.setattr(watches, "ITEMS_PER_SLICE", SLICE_SIZE)
     request, nodes = node_pb2.WatchNodesRequest(), root.replica.nodes
@@ -196,9 +182,7 @@ async def test_node_watch_starts_in_slices(
         nodes.columns.mark_stale(nodes.columns.column("present"))
     elif start == "resumed":
         await read_all_nodes()
-        await root.write(
-            Key(ROOT, f"domains/{ROOT}", aspects.SUPPLY_POLICY), aspects.SUPPLY_POLICY.message()
-        )
+        await root.write(Key(ROOT, f"domains/{ROOT}", aspects.SUPPLY_POLICY), aspects.SUPPLY_POLICY.message())
         await root.clock.advance(seconds=10)
 
     assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_all_nodes()) <= MAX_VISITED
@@ -217,9 +201,7 @@ async def test_node_watch_resends_domains_in_slices(
         if change == "authority":
             # This notifies only watches, so that the read model's visits are not counted.
             key = Key(ROOT, f"domains/{ROOT}", aspects.AUTHORITY)
-            root.replica.changes.publish_recomputed(
-                AppliedCommit(root.state.next_offset - 1, [key])
-            )
+            root.replica.changes.publish_recomputed(AppliedCommit(root.state.next_offset - 1, [key]))
         else:
             monkeypatch.setattr(WatchedReachability, "take_changed", lambda _: list(DOMAINS))
         node_ids = {(await stream.read()).changed.id for _ in range(NODE_COUNT)}
@@ -229,9 +211,7 @@ async def test_node_watch_resends_domains_in_slices(
     assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_all_nodes()) <= MAX_VISITED
 
 
-async def test_enrollments_are_sorted_in_slices(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_enrollments_are_sorted_in_slices(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sliced_scan, "NAMES_PER_SLICE", SLICE_SIZE)
 
     async def list_first_page() -> None:
@@ -253,9 +233,7 @@ async def test_point_in_time_query_stops_listing_nodes_at_its_limit(
     assert visits.take_count() <= MAX_VISITED
 
 
-async def test_availability_report_lists_nodes_in_slices(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_availability_report_lists_nodes_in_slices(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(availability_api, "NAMES_PER_SLICE", SLICE_SIZE)
     monkeypatch.setattr(availability_api, "SLICE_SIZE", SLICE_SIZE)
     request = availability_pb2.ReportAvailabilityRequest()

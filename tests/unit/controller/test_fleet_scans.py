@@ -36,9 +36,7 @@ async def put_policy(root: Controller, **fields: Any) -> None:
 
 
 async def count_nodes(root: Controller, kind: attention_pb2.AttentionKind) -> int:
-    reply = await root.stub.ListAttentionItems(
-        attention_pb2.ListAttentionItemsRequest(kinds=[kind])
-    )
+    reply = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(kinds=[kind]))
     return sum(item.node_count for item in reply.items)
 
 
@@ -49,9 +47,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 
 
 @pytest.mark.parametrize("master", ["", "global-control"], ids=["zone-decides", "root-decides"])
-async def test_root_visits_few_nodes(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch, master: str
-) -> None:
+async def test_root_visits_few_nodes(tree: Tree, monkeypatch: pytest.MonkeyPatch, master: str) -> None:
     monkeypatch.setattr(live_columns, "SPOT_CHECK_ROWS", 4)
     root, zone = tree.add(ROOT), tree.add("zone", ROOT, master=master)
     await tree.start()
@@ -68,9 +64,7 @@ async def test_root_visits_few_nodes(
     await root.stop()
     await root.start()
     assert await visits.count() <= MAX_VISITED, "restart"
-    assert (
-        await count_nodes(root, attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION) == NODE_COUNT
-    )
+    assert await count_nodes(root, attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION) == NODE_COUNT
     assert await count_nodes(root, attention_pb2.ATTENTION_KIND_ENROLLMENT_PENDING) == 1
     assert await count_nodes(root, attention_pb2.ATTENTION_KIND_TPM_CLEARED) == 1
     assert not any(root.state.table.get_if_hot("zone", f"nodes/n{n}") for n in range(NODE_COUNT))

@@ -52,11 +52,7 @@ def test_configuration_error_has_its_own_exit_code(made: Path, command: str) -> 
 @pytest.mark.parametrize(
     ("error", "text", "code"),
     [
-        (
-            LogRequestRejected("the log is of another version"),
-            "event log error: the log is of another",
-            1,
-        ),
+        (LogRequestRejected("the log is of another version"), "event log error: the log is of another", 1),
         (OSError(28, "No space left on device"), "No space left", EXIT_TEMPFAIL),
     ],
 )
@@ -72,9 +68,7 @@ def test_runtime_failure_is_not_reported_as_a_configuration_error(
     assert text in result.output
 
 
-def test_an_etcd_binary_given_on_the_command_line_is_used(
-    made: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_etcd_binary_given_on_the_command_line_is_used(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[ControllerConfig] = []
 
     async def note(config: ControllerConfig, file: Path) -> None:
@@ -102,9 +96,7 @@ def test_listed_summaries_match_the_commands() -> None:
             assert listed.get_short_help_str(limit) == command.get_short_help_str(limit)
 
 
-def test_check_finds_the_only_controller_of_a_host(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_check_finds_the_only_controller_of_a_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.diagnosis.commands.SETTINGS_DIRECTORY", tmp_path)
     (tmp_path / "node.toml").write_text('controllers = ["hq:7443"]')
     (tmp_path / "zone-1.toml").write_text("[controller]\nbroken")

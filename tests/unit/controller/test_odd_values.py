@@ -121,15 +121,11 @@ async def served(tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-async def test_unusual_node_values_do_not_break_lists_or_pages(
-    served: tuple[Operated, Console], odd: Odd
-) -> None:
+async def test_unusual_node_values_do_not_break_lists_or_pages(served: tuple[Operated, Console], odd: Odd) -> None:
     operated, console = served
     await operated.done("set", "desired-state", "odd", "--version", "app=1", "--config", "app:x=1")
     for aspect in ASPECTS:
-        await operated.write(
-            "nodes/odd", aspect_by_name(aspect), fill(getattr(event_pb2.Event(), aspect), odd)
-        )
+        await operated.write("nodes/odd", aspect_by_name(aspect), fill(getattr(event_pb2.Event(), aspect), odd))
     broken = {}
     for line in COMMANDS:
         ran = await operated.run(*line.split())
@@ -143,9 +139,7 @@ async def test_unusual_node_values_do_not_break_lists_or_pages(
     assert broken == {}
 
 
-async def test_a_value_that_is_too_deep_for_an_event_is_rejected(
-    served: tuple[Operated, Console],
-) -> None:
+async def test_a_value_that_is_too_deep_for_an_event_is_rejected(served: tuple[Operated, Console]) -> None:
     operated, _ = served
     report = fill(node_pb2.ActualState(), ODD["deep"]._replace(levels=33))
     with pytest.raises(InvalidWrite, match="nested too deeply"):
@@ -153,9 +147,7 @@ async def test_a_value_that_is_too_deep_for_an_event_is_rejected(
     await operated.done("label", "node", "odd", "still=writable")
 
 
-async def test_operators_see_how_many_reports_were_dropped(
-    served: tuple[Operated, Console],
-) -> None:
+async def test_operators_see_how_many_reports_were_dropped(served: tuple[Operated, Console]) -> None:
     operated, _ = served
     counts = event_pb2.Event().dropped_reports
     counts.over_budget = 7
@@ -187,9 +179,7 @@ def test_only_well_formed_unknown_fields_are_kept(unknown: bytes, is_kept: bool)
     list_levels=st.sets(st.integers(1, MAX_DOCUMENT_DEPTH)),
 )
 @example(leaf=[], depth=MAX_DOCUMENT_DEPTH, list_levels={3})
-def test_document_shortcut_agrees_with_visiting_every_value(
-    leaf: Any, depth: int, list_levels: set[int]
-) -> None:
+def test_document_shortcut_agrees_with_visiting_every_value(leaf: Any, depth: int, list_levels: set[int]) -> None:
     for level in range(1, depth):
         leaf = [leaf] if level in list_levels else {"x": leaf}
     document = Struct()

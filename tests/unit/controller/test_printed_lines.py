@@ -37,9 +37,7 @@ async def operated(tmp_path: Path) -> AsyncIterator[Operated]:
                 while "global" not in (await found.run("get", "domains", by=ADMIN)).out:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             await found.done("create", "domain", ZONE, "--parent", "global")
-            await found.done(
-                "create", "role-binding", ZONE, "--role", "operator", "--member", OPERATOR
-            )
+            await found.done("create", "role-binding", ZONE, "--role", "operator", "--member", OPERATOR)
             yield found
 
 
@@ -53,26 +51,18 @@ async def trouble(operated: Operated) -> None:
     hot = node_pb2.ActualState(components=running_app("1.0.0"))
     hot.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
     await operated.write("nodes/hot", "actual_state", hot)
-    await operated.write(
-        "nodes/old", "actual_state", node_pb2.ActualState(components=running_app("1.0.0"))
-    )
+    await operated.write("nodes/old", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
     await operated.done("set", "desired-state", "old", "--version", "app=2.0.0")
-    incident = reconnect_pb2.ReconnectIncident(
-        kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
-    )
+    incident = reconnect_pb2.ReconnectIncident(kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1")
     await operated.write("nodes/forged", "reconnect_incident", incident)
     ping = await operated.run("command", "ping", "old", "-o", "json")
     command_id = json.loads(ping.out)["command"]["id"]
-    failed = command_pb2.Delivery(
-        command_id=command_id, node="old", state=command_pb2.DELIVERY_STATE_FAILED
-    )
+    failed = command_pb2.Delivery(command_id=command_id, node="old", state=command_pb2.DELIVERY_STATE_FAILED)
     failed.update_time.FromDatetime(utc_now())
     await operated.write(f"commands/{command_id}/old", "delivery", failed)
 
 
-async def test_suggested_commands_work_for_the_operator_of_the_items_domain(
-    operated: Operated,
-) -> None:
+async def test_suggested_commands_work_for_the_operator_of_the_items_domain(operated: Operated) -> None:
     await trouble(operated)
     items: list[Any] = []
     async with asyncio.timeout(DEADLINE_S):
@@ -94,9 +84,7 @@ async def test_a_node_is_found_by_its_bare_name_too(operated: Operated) -> None:
     assert ran.out.splitlines()[1].split()[:2] == ["n1", ZONE]
 
 
-async def test_federation_wide_view_works_for_a_user_with_partial_access(
-    operated: Operated,
-) -> None:
+async def test_federation_wide_view_works_for_a_user_with_partial_access(operated: Operated) -> None:
     ran = await operated.run("federation", "status")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ZONE in ran.out
@@ -127,9 +115,7 @@ async def test_mistyped_name_is_reported_as_unknown_without_suggesting_a_role_bi
     assert "not found" in admin.err
 
 
-async def test_user_with_partial_access_can_list_conflicts_without_a_domain(
-    operated: Operated,
-) -> None:
+async def test_user_with_partial_access_can_list_conflicts_without_a_domain(operated: Operated) -> None:
     for kind in ("conflicts", "commands", "audit"):
         ran = await operated.run("get", kind)
         assert ran.exit_code == ExitCode.OK, ran.err
@@ -139,8 +125,6 @@ async def test_denied_upload_reports_the_required_role(operated: Operated, tmp_p
     payload = tmp_path / "gateway.deb"
     payload.write_bytes(b"gateway")
     artifact = (f"{ZONE}/a", "--kind", "package", "--component", "c", "--component-version", "1")
-    ran = await operated.run(
-        "create", "artifact", *artifact, "--payload", str(payload), by="user:nobody"
-    )
+    ran = await operated.run("create", "artifact", *artifact, "--payload", str(payload), by="user:nobody")
     assert ran.exit_code == ExitCode.DENIED
     assert "requires the operator role" in ran.err

@@ -6,9 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
-from controller.config.sections import (
-    ParentSection,
-)
+from controller.config.sections import ParentSection
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.port import Log
 from controller.features import audit, conflicts, domains, peers, rollouts
@@ -38,14 +36,10 @@ class Federation:
         await root.write_genesis(self.root)
         return root
 
-    async def rotate_root(
-        self, top: Controller, new: Ed25519Signer
-    ) -> list[signing_key_pb2.RootSuccession]:
+    async def rotate_root(self, top: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootSuccession]:
         """Replaces the first root key, with a call to the API. Returns the chain."""
         chain = [sign_succession([], top.state.keys.roots.genesis_hash, self.root, new)]
-        request = signing_key_pb2.PublishRootChainRequest(
-            chain=signing_key_pb2.RootChain(successions=chain)
-        )
+        request = signing_key_pb2.PublishRootChainRequest(chain=signing_key_pb2.RootChain(successions=chain))
         await top.api.publish_root_chain(request, as_caller())
         return chain
 
@@ -60,14 +54,7 @@ class Federation:
     ) -> Controller:
         """Starts a controller whose domain its parent has declared, after it has received that."""
         child = await self._start(name, domain, parent.name, open_log)
-        await parent.declare(
-            domain,
-            parent.domain,
-            name,
-            master=master or name,
-            signer=child.signer,
-            autonomy=autonomy,
-        )
+        await parent.declare(domain, parent.domain, name, master=master or name, signer=child.signer, autonomy=autonomy)
         await child.receive_from(parent)
         return child
 
@@ -75,16 +62,12 @@ class Federation:
         """Adds a controller, without starting it. `parent` is the name of its parent."""
         above = ParentSection(parent, ("127.0.0.1:1",)) if parent else None
         config = config_of(name, domain, self.directory / name, self.root.public_key, parent=above)
-        controller = Controller(
-            config, Ed25519Signer.generate(), self.features, scripted=ScriptedLinks()
-        )
+        controller = Controller(config, Ed25519Signer.generate(), self.features, scripted=ScriptedLinks())
         controller.scripted.controllers = self.controllers
         self.controllers[name] = controller
         return controller
 
-    async def _start(
-        self, name: str, domain: str, parent: str, open_log: Callable[[], Log] | None
-    ) -> Controller:
+    async def _start(self, name: str, domain: str, parent: str, open_log: Callable[[], Log] | None) -> Controller:
         controller = self.add(name, domain, parent)
         controller.open_log = open_log or controller.open_log
         await controller.start()

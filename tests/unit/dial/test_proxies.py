@@ -43,9 +43,7 @@ def test_credentials_are_decoded_and_not_shown() -> None:
     assert "c2l0" not in repr(proxy)
 
 
-@pytest.mark.parametrize(
-    "url", ["socks5://me:secret@p:1", "http://secret:12/34@p:1", "http://me:secret", "http://"]
-)
+@pytest.mark.parametrize("url", ["socks5://me:secret@p:1", "http://secret:12/34@p:1", "http://me:secret", "http://"])
 def test_invalid_value_is_not_echoed(url: str) -> None:
     with pytest.raises(ProxyInvalid, match="ignoring https_proxy") as invalid:
         find_proxy("hub.example:7400", {"https_proxy": url})

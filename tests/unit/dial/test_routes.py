@@ -45,29 +45,15 @@ def test_resolved_addresses_alternate_ip_families_and_are_limited() -> None:
 
 
 def test_next_route_is_raced_against_a_hung_route_that_is_not_restarted() -> None:
-    assert starts(RouteHistory(), [A, B, C], 120) == [
-        (0, A),
-        (MIN_STAGGER_S, B),
-        (3 * MIN_STAGGER_S, C),
-    ]
+    assert starts(RouteHistory(), [A, B, C], 120) == [(0, A), (MIN_STAGGER_S, B), (3 * MIN_STAGGER_S, C)]
 
 
 def test_a_route_that_fails_delays_nothing() -> None:
-    assert starts(RouteHistory(), [A, B, PROXIED], 1, failing={A, B}) == [
-        (0, A),
-        (0, B),
-        (0, PROXIED),
-    ]
+    assert starts(RouteHistory(), [A, B, PROXIED], 1, failing={A, B}) == [(0, A), (0, B), (0, PROXIED)]
 
 
 def test_failed_route_is_retried_while_another_hangs() -> None:
-    assert [at_s for at_s, route in starts(RouteHistory(), [A, B], 35, {B}) if route == B] == [
-        2,
-        6,
-        14,
-        24,
-        34,
-    ]
+    assert [at_s for at_s, route in starts(RouteHistory(), [A, B], 35, {B}) if route == B] == [2, 6, 14, 24, 34]
 
 
 def test_known_slow_link_gets_a_single_handshake() -> None:
@@ -131,9 +117,7 @@ def test_hint_is_validated(hint: str, uses_tls: bool, is_usable: bool) -> None:
 
 
 @given(st.lists(st.integers(1, 9), min_size=12, max_size=12), st.integers(1, 4))
-def test_round_terminates_and_tries_every_listener_regardless_of_hints(
-    hints: list[int], count: int
-) -> None:
+def test_round_terminates_and_tries_every_listener_regardless_of_hints(hints: list[int], count: int) -> None:
     history, asked = RouteHistory(), []
     configured = routes = routes_to(NAME, [f"10.0.0.{n + 1}:7400" for n in range(count)])
     for hint in (f"10.0.0.{n}:7400" for n in hints):
@@ -144,8 +128,6 @@ def test_round_terminates_and_tries_every_listener_regardless_of_hints(
         history.record_success(route, 0.01)
         if not history.record_rejection(route, hint, routes):
             break
-        routes = configured + routes_to(
-            NAME, history.hint[:1] if history.hint else (), is_hinted=True
-        )
+        routes = configured + routes_to(NAME, history.hint[:1] if history.hint else (), is_hinted=True)
     assert set(configured) <= set(asked)
     assert len(asked) == len(set(asked)) <= 2 * count

@@ -22,8 +22,5 @@ def test_parser_matches_the_library_for_both_time_encodings(made_at: datetime) -
     (root,) = new_root(new_tls_key(), "fleet.example", "global", made_at).certificates
     pem, begins, ends = to_pem([root]), root.not_valid_before_utc, root.not_valid_after_utc
     assert find_validity_problem(pem, begins) == find_validity_problem(pem, ends) == ""
-    assert (
-        find_validity_problem(pem, ends + SECOND)
-        == f"the client certificate expired at {ends:%FT%TZ}"
-    )
+    assert find_validity_problem(pem, ends + SECOND) == f"the client certificate expired at {ends:%FT%TZ}"
     assert f"not valid until {begins:%FT%TZ}" in find_validity_problem(pem, begins - SECOND)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from federation.events.aspects import ACTUAL_STATE, PLACEMENT
-from federation.state.moves import (
-    get_known_moves,
-)
+from federation.state.moves import get_known_moves
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes
 from federation.writes.moves import MovePhase
@@ -26,9 +24,7 @@ class Site:
         self.region = controller_below(root, "a-control", "a")
         self.zone = zone = controller_below(self.region, "zone-control", "zone")
         root.receive_from(self.region)
-        root.submit(
-            lambda p: moves.start_move(p, DomainMove(source="zone", parent=ROOT, successor="new"))
-        )
+        root.submit(lambda p: moves.start_move(p, DomainMove(source="zone", parent=ROOT, successor="new")))
         offer = MoveReply(offer=ParentOffer(controller=root.name))
         root.submit(lambda p: moves.write_reply(p, self.move, offer))
         assert self.coordinate() is MovePhase.OFFERED

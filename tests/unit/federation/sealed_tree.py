@@ -63,10 +63,7 @@ def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Rec
 def facts(state: FederationState) -> dict[str, object]:
     """Returns the facts of a state, which must not depend on the order in which they arrived."""
     return {
-        "table": {
-            key: tuple(sorted(write.raw for write in siblings))
-            for key, siblings in state.table.items()
-        },
+        "table": {key: tuple(sorted(write.raw for write in siblings)) for key, siblings in state.table.items()},
         "authority": dict(state.authority.records),
         "keys": sorted(grant.SerializeToString() for grant in state.keys.grants()),
         "knows": state.validity.discovered,
@@ -96,10 +93,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
 
 
 def decide(
-    by: MemoryController,
-    run: event_pb2.Run,
-    decision_: controller_pb2.BatchDecision,
-    **changes: object,
+    by: MemoryController, run: event_pb2.Run, decision_: controller_pb2.BatchDecision, **changes: object
 ) -> None:
     decision = facts_pb2.UnappliedBatchDecision(
         controller=run.stream.controller,

@@ -10,16 +10,7 @@ from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.sync import fork_search
-from federation.sync.effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Deliver,
-    Effect,
-    Ingest,
-    Live,
-    Send,
-)
+from federation.sync.effects import Acknowledged, Close, Compare, Deliver, Effect, Ingest, Live, Send
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
 from federation.sync.session import SyncSession
@@ -144,10 +135,7 @@ class Side:
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_run"):
-            shown = read_on(
-                fork_search.answer_show_run(self.controller.state, frame.show_run),
-                self.controller.read,
-            )
+            shown = read_on(fork_search.answer_show_run(self.controller.state, frame.show_run), self.controller.read)
             self.carry_out([Send(sync_pb2.Frame(run_shown=shown))])
         elif frame.HasField("run_shown"):
             self._compare(frame.run_shown)

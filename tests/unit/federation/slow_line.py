@@ -86,9 +86,7 @@ class SlowLine:
         self.now_ms += STEP_MS
         for controller in self._controllers:
             controller.now_ms += STEP_MS
-        for way, (sender, receiver) in enumerate(
-            [(self.below, self.above), (self.above, self.below)]
-        ):
+        for way, (sender, receiver) in enumerate([(self.below, self.above), (self.above, self.below)]):
             if self.now_ms % 1000 == 0:
                 sender.tick()
             queued, travelling = self._queued[way], self._travelling[way]

@@ -12,13 +12,7 @@ from federation.rules.keys import KeyRing
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    genesis_of,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
 
 #: Of runs whose seal does not matter.
 SEAL = event_pb2.Seal()
@@ -47,14 +41,7 @@ class Judge:
     def run(self, run: event_pb2.Run, *, verified: bool = False) -> str:
         stream = stream_from_message(run.stream)
         first = self.decoder.decode(stream, run.first_sequence, run.events[0])
-        return check_run(
-            stream,
-            run.seal,
-            first,
-            self.keys,
-            self.table,
-            verified=verified,
-        )
+        return check_run(stream, run.seal, first, self.keys, self.table, verified=verified)
 
     def event(self, run: event_pb2.Run) -> str:
         stream = stream_from_message(run.stream)
@@ -80,30 +67,20 @@ def last_run(controller: MemoryController) -> event_pb2.Run:
 # Genesis.
 
 
-def test_genesis_signed_by_the_root_key_activates_the_root_controller(
-    root: MemoryController,
-) -> None:
+def test_genesis_signed_by_the_root_key_activates_the_root_controller(root: MemoryController) -> None:
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
     assert Judge(newcomer).run(root.commits[0].runs[0]) == ""
     assert newcomer.state.authority.get_path(ROOT) == (ROOT,)
     assert newcomer.state.keys.find_domain(root.name) == ROOT
 
 
-def test_genesis_signed_by_another_root_key_stays_pending(
-    root: MemoryController,
-) -> None:
+def test_genesis_signed_by_another_root_key_stays_pending(root: MemoryController) -> None:
     stranger = MemoryController("stranger", "anywhere", Ed25519Signer.generate())
     assert Judge(stranger).run(root.commits[0].runs[0]) == pending("ROOT_UNKNOWN")
     assert stranger.state.authority.records == {}
 
 
-@pytest.mark.parametrize(
-    "changed",
-    [
-        {"sequence": 2},
-        {"aspect": "authority"},
-    ],
-)
+@pytest.mark.parametrize("changed", [{"sequence": 2}, {"aspect": "authority"}])
 def test_genesis_is_valid_only_as_the_first_event_of_its_stream(
     root: MemoryController, changed: dict[str, object]
 ) -> None:
@@ -136,9 +113,7 @@ def test_run_waits_until_its_key_is_known(root: MemoryController, region: Memory
     assert Judge(root).run(last_run(region)) == ""
 
 
-def test_run_with_a_forged_seal_is_quarantined(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_with_a_forged_seal_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(last_run(region))
@@ -149,9 +124,7 @@ def test_run_with_a_forged_seal_is_quarantined(
 def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> None:
     keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
     key = Ed25519Signer.generate()
-    keys.add_grant(
-        facts_pb2.KeyGrant(controller="c", domain="d", key_id="0" * 16, public_key=key.public_key)
-    )
+    keys.add_grant(facts_pb2.KeyGrant(controller="c", domain="d", key_id="0" * 16, public_key=key.public_key))
     assert not keys.has_key("c", "0" * 16)
     assert keys.find_domain("c") is None
 
@@ -159,9 +132,7 @@ def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> No
 # Reach.
 
 
-def test_run_in_an_undeclared_domain_waits(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_in_an_undeclared_domain_waits(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("edge-a9", "v1")
     assert Judge(root).run(last_run(region)) == pending("DOMAIN_UNKNOWN")
 
@@ -182,9 +153,7 @@ def test_declaration_outside_the_writers_subtree_creates_no_domain(
 
 
 @pytest.mark.parametrize("domain", [ROOT, "region-b"])
-def test_writer_is_limited_to_its_own_subtree(
-    root: MemoryController, region: MemoryController, domain: str
-) -> None:
+def test_writer_is_limited_to_its_own_subtree(root: MemoryController, region: MemoryController, domain: str) -> None:
     root.declare("region-b", ROOT)
     region.write_policy(domain, "v1")
     assert Judge(root).run(last_run(region)) == refused("OUT_OF_SCOPE")
@@ -218,9 +187,7 @@ def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
 # What an event claims.
 
 
-def authority_run(
-    writer: MemoryController, domain: str, record: authority_pb2.AuthorityRecord
-) -> event_pb2.Run:
+def authority_run(writer: MemoryController, domain: str, record: authority_pb2.AuthorityRecord) -> event_pb2.Run:
     writer.submit(lambda p: p.write(domain, f"domains/{domain}", AUTHORITY, record, principal="x"))
     return last_run(writer)
 
@@ -233,24 +200,18 @@ def test_controller_cannot_grant_itself(root: MemoryController, region: MemoryCo
 
 def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
     fact = facts_pb2.CertificateAuthority(domain=domain)
-    writer.submit(
-        lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="x")
-    )
+    writer.submit(lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="x"))
     return last_run(writer)
 
 
-def test_only_the_root_can_declare_its_own_ca(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_only_the_root_can_declare_its_own_ca(root: MemoryController, region: MemoryController) -> None:
     assert Judge(root).event(authorities_run(root, ROOT)) == ""
     assert Judge(root).event(authorities_run(root, "region-a")) == ""
     self_made = authorities_run(region, "region-a")
     assert Judge(root).event(self_made) == refused("SELF_GRANT")
 
 
-def test_grant_in_another_domains_stream_is_quarantined(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_grant_in_another_domains_stream_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.declare("edge-a1", "region-a")
     region.declare("edge-a2", "region-a")
     root.receive_from(region)
@@ -347,9 +308,7 @@ def test_only_the_origin_or_an_upstream_controller_can_cap_timestamps(
     assert Judge(root).event(run) == refused("NOT_ABOVE_ORIGIN")
 
 
-def test_timestamp_cap_for_an_unknown_origin_waits(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_timestamp_cap_for_an_unknown_origin_waits(root: MemoryController, region: MemoryController) -> None:
     run = admission_run(region, "region-a")
     assert Judge(root).event(run) == pending("KEY_UNKNOWN")
 

@@ -44,9 +44,7 @@ def ack(stream: StreamId, sequence: int, durable_at: str = ROOT) -> sync_pb2.Ack
     return sync_pb2.Ack(durable_at=durable_at, streams=[entry])
 
 
-def test_acknowledgement_is_capped_at_the_stored_position(
-    region: MemoryController, own: StreamId
-) -> None:
+def test_acknowledgement_is_capped_at_the_stored_position(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
     assert both.handle_ack(ack(own, 99), ROOT, NOW_MS) == {own: 2}
     assert both.acked == {own: 2}
@@ -60,9 +58,7 @@ def test_acknowledged_position_never_decreases(region: MemoryController, own: St
     assert both.acked == {own: 2}
 
 
-def test_upstream_acknowledgement_is_not_attributed_to_the_peer(
-    region: MemoryController, own: StreamId
-) -> None:
+def test_upstream_acknowledgement_is_not_attributed_to_the_peer(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
     assert both.handle_ack(ack(own, 2, durable_at="higher"), ROOT, NOW_MS) == {own: 2}
     assert both.acked == {}
@@ -84,9 +80,7 @@ def test_telemetry_position_is_not_an_acknowledgement(region: MemoryController) 
     assert both.acked == {telemetry: 3}
 
 
-def test_telemetry_is_not_acknowledged_before_blobs_are_compared(
-    region: MemoryController,
-) -> None:
+def test_telemetry_is_not_acknowledged_before_blobs_are_compared(region: MemoryController) -> None:
     both = towards_the_root(region, stores_blobs=True)
     assert both.telemetry_frames() == []
 

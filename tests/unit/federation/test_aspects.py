@@ -61,19 +61,14 @@ def test_only_an_aspect_with_a_write_rule_has_checks() -> None:
 def test_build_rejects_an_undeclared_aspect(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "proto", tmp_path / "proto")
     event = tmp_path / "proto/souverix/internal/v1/event.proto"
-    event.write_text(
-        event.read_text().replace("oneof body {", "oneof body {\n Existence novelty = 1023;")
-    )
+    event.write_text(event.read_text().replace("oneof body {", "oneof body {\n Existence novelty = 1023;"))
     with pytest.raises(RuntimeError, match=r"Event\.novelty has no option"):
         hatch_build.generate(tmp_path)
 
 
 def test_rules_of_released_aspects_are_unchanged() -> None:
     tables: dict[str, Iterable[Aspect]] = {
-        **{
-            f"{lane.name.lower()}_lane": [each for each in ASPECTS.values() if each.lane is lane]
-            for lane in Lane
-        },
+        **{f"{lane.name.lower()}_lane": [each for each in ASPECTS.values() if each.lane is lane] for lane in Lane},
         "contested": [each for each in DECLARED if each.contested],
         "by_strategy": STRATEGY_ASPECTS,
         "deleted_with_their_subject": VALUE_ASPECTS,

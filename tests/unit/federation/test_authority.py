@@ -45,9 +45,7 @@ def table(*changed: authority_pb2.AuthorityRecord) -> AuthorityTable:
 
 
 def write(controller: str, term: tuple[int, ...]) -> Write:
-    return Write(
-        Origin(controller, "1"), 1, 1, "policies/p1", POLICY, (), term, "", "", False, (), b""
-    )
+    return Write(Origin(controller, "1"), 1, 1, "policies/p1", POLICY, (), term, "", "", False, (), b"")
 
 
 # The tree.
@@ -132,13 +130,7 @@ def test_event_of_a_superseded_master_keeps_its_own_term() -> None:
 # Where a write is to be made.
 
 
-def decide(
-    made: AuthorityTable,
-    controller: str,
-    domain: str,
-    *,
-    link_up: bool,
-) -> WriteRoute:
+def decide(made: AuthorityTable, controller: str, domain: str, *, link_up: bool) -> WriteRoute:
     own = made.find_domain_served_by(controller) or ""
     return made.decide_write(controller, own, domain, link_up=link_up).route
 
@@ -150,21 +142,13 @@ def test_master_of_record_writes_locally(link_up: bool) -> None:
 
 @pytest.mark.parametrize(
     ("controller", "domain"),
-    [
-        ("region-a-control", "edge-a1"),
-        ("edge-a1-control", "global"),
-        ("region-b-control", "edge-a1"),
-    ],
+    [("region-a-control", "edge-a1"), ("edge-a1-control", "global"), ("region-b-control", "edge-a1")],
 )
-def test_other_controllers_forward_writes_while_the_link_is_up(
-    controller: str, domain: str
-) -> None:
+def test_other_controllers_forward_writes_while_the_link_is_up(controller: str, domain: str) -> None:
     autonomous = record(table().find_domain_served_by(controller) or "", autonomy=autonomy(True))
     made = table(autonomous)
     assert decide(made, controller, domain, link_up=True) is WriteRoute.FORWARD
-    assert (
-        made.decide_write(controller, "x", domain, link_up=True).master_of_record == TREE[domain][1]
-    )
+    assert made.decide_write(controller, "x", domain, link_up=True).master_of_record == TREE[domain][1]
 
 
 def autonomy(granted: bool) -> authority_pb2.Autonomy:
@@ -196,9 +180,7 @@ def test_master_stops_writing_during_a_transfer() -> None:
 def test_next_master_writes_as_master_only_once_its_record_is_active() -> None:
     made = table(record("edge-a1", next_master="region-a-control"))
     assert decide(made, "region-a-control", "edge-a1", link_up=True) is WriteRoute.FORWARD
-    assert (
-        decide(made, "region-a-control", "edge-a1", link_up=False) is WriteRoute.LOCAL_UNCONFIRMED
-    )
+    assert decide(made, "region-a-control", "edge-a1", link_up=False) is WriteRoute.LOCAL_UNCONFIRMED
 
 
 # The next record.
@@ -206,18 +188,14 @@ def test_next_master_writes_as_master_only_once_its_record_is_active() -> None:
 
 def test_planned_transfer_first_records_the_next_master() -> None:
     current = record("edge-a1", since=[1, 1, 1])
-    made = next_authority_record(
-        current, "region-a-control", force=False, reason="works", parent_term=(1, 1)
-    )
+    made = next_authority_record(current, "region-a-control", force=False, reason="works", parent_term=(1, 1))
     assert (made.master_of_record, made.next_master) == ("edge-a1-control", "region-a-control")
     assert (made.term, list(made.since)) == (1, [1, 1, 1])
 
 
 def test_forced_transfer_increments_the_term_and_starts_a_new_tenure() -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
-    made = next_authority_record(
-        current, "region-a-control", force=True, reason="fire", parent_term=(1, 4)
-    )
+    made = next_authority_record(current, "region-a-control", force=True, reason="fire", parent_term=(1, 4))
     assert (made.master_of_record, made.next_master, made.forced) == ("region-a-control", "", True)
     assert (made.term, list(made.since)) == (2, [1, 4, 2])
     assert current.master_of_record == "edge-a1-control"
@@ -226,9 +204,7 @@ def test_forced_transfer_increments_the_term_and_starts_a_new_tenure() -> None:
 @pytest.mark.parametrize("force", [True, False])
 def test_transfer_to_the_current_master_cancels_a_pending_transfer(force: bool) -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
-    made = next_authority_record(
-        current, "edge-a1-control", force=force, reason="no", parent_term=(1, 1)
-    )
+    made = next_authority_record(current, "edge-a1-control", force=force, reason="no", parent_term=(1, 1))
     assert (made.master_of_record, made.next_master) == ("edge-a1-control", "")
     assert list(made.since) == [1, 1, 1]
 
@@ -237,8 +213,6 @@ def test_terms_of_successive_masters_increase() -> None:
     current = record("edge-a1", since=[1, 1, 1])
     terms = []
     for controller in itertools.islice(itertools.cycle(("region-a-control", "edge-a1-control")), 5):
-        current = next_authority_record(
-            current, controller, force=True, reason="x", parent_term=(1, 1)
-        )
+        current = next_authority_record(current, controller, force=True, reason="x", parent_term=(1, 1))
         terms.append(tuple(current.since))
     assert terms == sorted(set(terms))

@@ -8,13 +8,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.bundles import (
-    BundleChecker,
-    BundleSelection,
-    RunStatus,
-    clamp_peer_positions,
-    stream_positions,
-)
+from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus, clamp_peer_positions, stream_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
@@ -69,9 +63,7 @@ def take_in(controller: MemoryController, peer: str, runs: list[event_pb2.Run]) 
     return [controller.submit(lambda p, run=run: p.receive(peer, run)) for run in runs]  # type: ignore[misc]
 
 
-def test_bundle_delivers_the_same_events_as_a_session(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, region: MemoryController) -> None:
     for number in range(7):
         root.write_policy("global", f"v{number}")
         region.write_policy("region-a", f"w{number}")
@@ -83,9 +75,7 @@ def test_bundle_delivers_the_same_events_as_a_session(
             assert root.state.chain_hash(stream) == held.chain_hash
 
 
-def test_next_bundle_omits_acknowledged_events(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_next_bundle_omits_acknowledged_events(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     take_in(root, region.name, list(selected(region, up(region), {})))
     said = stream_positions(root.state, down(root).is_accepted)
@@ -117,21 +107,15 @@ def test_log_is_read_once_in_order(region: MemoryController) -> None:
     assert lanes.index(int(Lane.STATE)) < len(lanes) - lanes[::-1].index(int(Lane.CONTROL))
 
 
-def test_audit_events_are_not_sent_downstream(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_audit_events_are_not_sent_downstream(root: MemoryController, region: MemoryController) -> None:
     runs = list(selected(root, down(root), {}))
     assert runs
     assert Lane.AUDIT not in {Lane(run.stream.lane) for run in runs}
 
 
-def test_writes_during_an_export_go_into_the_next_bundle(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController, region: MemoryController) -> None:
     selection = BundleSelection(region.state, up(region).is_sent, {})
-    expected = sum(
-        held.received for stream, held in region.state.streams.items() if up(region).is_sent(stream)
-    )
+    expected = sum(held.received for stream, held in region.state.streams.items() if up(region).is_sent(stream))
     count = 0
     while (reading := selection.next_read()) is not None:
         region.write_policy("region-a", "meanwhile")
@@ -140,9 +124,7 @@ def test_writes_during_an_export_go_into_the_next_bundle(
     assert count == expected
 
 
-def test_checker_classifies_runs_without_applying_them(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_checker_classifies_runs_without_applying_them(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     region.write_policy("region-a", "second")
     runs = list(selected(region, up(region), {}, step=1))
@@ -158,9 +140,7 @@ def test_checker_classifies_runs_without_applying_them(
 def test_gap_reports_the_missing_events(root: MemoryController, region: MemoryController) -> None:
     for version in ("first", "second", "third"):
         region.write_policy("region-a", version)
-    *_, last = [
-        r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL
-    ]
+    *_, last = [r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL]
     follower = BundleChecker(down(root))
     assert follower.classify(last) is RunStatus.GAP
     [missing] = follower.missing.values()
@@ -191,9 +171,7 @@ def test_run_that_does_not_extend_the_stored_chain_indicates_a_rollback(
     assert BundleChecker(down(root)).classify(changed) is RunStatus.ROLLBACK
 
 
-def test_seal_that_does_not_match_its_known_key_is_forged(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_seal_that_does_not_match_its_known_key_is_forged(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     [run] = own_runs(region)
     changed = event_pb2.Run()
@@ -202,9 +180,7 @@ def test_seal_that_does_not_match_its_known_key_is_forged(
     assert BundleChecker(down(root)).classify(changed) is RunStatus.FORGED
 
 
-def test_child_can_send_only_its_own_subtree(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_child_can_send_only_its_own_subtree(root: MemoryController, region: MemoryController) -> None:
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "theirs")
     [run] = [
@@ -222,9 +198,7 @@ def test_malformed_run_is_blamed_on_the_sender(root: MemoryController) -> None:
         BundleChecker(down(root)).classify(event_pb2.Run())
 
 
-def test_peer_with_a_different_head_is_sent_the_entire_stream(
-    region: MemoryController,
-) -> None:
+def test_peer_with_a_different_head_is_sent_the_entire_stream(region: MemoryController) -> None:
     [said] = [
         p
         for p in stream_positions(region.state, up(region).is_sent)
@@ -237,9 +211,7 @@ def test_peer_with_a_different_head_is_sent_the_entire_stream(
     assert len(clamp_peer_positions([said], region.state)) == 1
 
 
-def test_peer_position_is_clamped_to_the_local_position(
-    region: MemoryController,
-) -> None:
+def test_peer_position_is_clamped_to_the_local_position(region: MemoryController) -> None:
     said = stream_positions(region.state, up(region).is_sent)[0]
     said.sequence += 10
     [held] = clamp_peer_positions([said], region.state).values()
@@ -272,9 +244,7 @@ def test_second_pass_reuses_verification_results(
         assert found is not None
         assert root.submit(lambda p: p.receive(region.name, run, found)) is Receipt.ACCEPTED  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
-        stream
-        for stream, held in root.state.streams.items()
-        if held.chain_hash == region.state.chain_hash(stream)
+        stream for stream, held in root.state.streams.items() if held.chain_hash == region.state.chain_hash(stream)
     }
 
 

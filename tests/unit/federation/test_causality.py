@@ -8,9 +8,7 @@ from federation.events.identifiers import Dot, Origin
 
 A, B = Origin("a", "1"), Origin("b", "1")
 
-dots = st.builds(
-    Dot, st.builds(Origin, st.sampled_from("abc"), st.sampled_from("12")), st.integers(1, 9)
-)
+dots = st.builds(Dot, st.builds(Origin, st.sampled_from("abc"), st.sampled_from("12")), st.integers(1, 9))
 contexts = st.lists(dots, max_size=4).map(lambda ds: join([(EMPTY_CONTEXT, d) for d in ds]))
 
 
@@ -29,16 +27,12 @@ def test_context_does_not_cover_other_origins_or_incarnations() -> None:
 
 
 @given(st.lists(st.tuples(contexts, dots), max_size=5))
-def test_join_covers_exactly_the_union_of_its_parts(
-    seen: list[tuple[tuple[Dot, ...], Dot]],
-) -> None:
+def test_join_covers_exactly_the_union_of_its_parts(seen: list[tuple[tuple[Dot, ...], Dot]]) -> None:
     joined = join(seen)
     for origin in {dot.origin for context, own in seen for dot in (*context, own)}:
         for sequence in range(1, 12):
             dot = Dot(origin, sequence)
-            expected = any(
-                covers((*context, own), dot) or covers((own,), dot) for context, own in seen
-            )
+            expected = any(covers((*context, own), dot) or covers((own,), dot) for context, own in seen)
             assert covers(joined, dot) == expected
 
 

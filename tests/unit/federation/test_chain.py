@@ -27,10 +27,7 @@ def test_every_stream_has_a_chain_of_its_own(other: StreamId) -> None:
 def test_chain_hash_covers_the_previous_hash_and_the_event() -> None:
     start = chain_start(STREAM)
     first = hashlib.sha256(start + hashlib.sha256(b"one").digest()).digest()
-    assert (
-        extend_chain(start, [b"one", b"two"])
-        == hashlib.sha256(first + hashlib.sha256(b"two").digest()).digest()
-    )
+    assert extend_chain(start, [b"one", b"two"]) == hashlib.sha256(first + hashlib.sha256(b"two").digest()).digest()
 
 
 def test_chain_may_be_extended_in_parts() -> None:

@@ -34,9 +34,7 @@ def forge(stolen: MemoryController, genuine_at: MemoryController, victim: Memory
     victim.receive(stolen.name, last_run)
 
 
-def verify(
-    child: MemoryController, parent: MemoryController, verification: PeerVerification
-) -> Side:
+def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> Side:
     """Runs a session with state verification, and returns the child's side."""
     at_parent = new_verification(parent)
     below = Side(child, parent, PeerRole.PARENT, lambda _: verification)

@@ -15,12 +15,7 @@ from federation.storage.checkpoint_restore import restore
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from tests.examples import seeds
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 from tests.federation_store import MemoryStore, contents
 from tests.simulation.fleet import Controller
 from tests.simulation.keys import ROOT as ROOT_KEY
@@ -29,18 +24,14 @@ from tests.simulation.run import play
 
 
 def fresh_of(controller: MemoryController) -> FederationState:
-    return FederationState(
-        controller.name, controller.state.keys.verifier, controller.root_signer.public_key
-    )
+    return FederationState(controller.name, controller.state.keys.verifier, controller.root_signer.public_key)
 
 
 def etags(state: FederationState) -> dict[tuple[str, str], str]:
     found = {}
     for domain, subject in state.table.iter_all_subjects():
         aspects = sorted(state.table.peek(domain, subject))
-        found[domain, subject] = compute_resource_etag(
-            state, get_siblings_by_key(state, domain, subject, aspects)
-        )
+        found[domain, subject] = compute_resource_etag(state, get_siblings_by_key(state, domain, subject, aspects))
     return found
 
 
@@ -136,17 +127,7 @@ def test_checkpoint_writes_only_changed_parts() -> None:
         store.record_commit(state.apply(commit.offset, commit))
     store.store()
     names = {name.partition("/")[0] for name in store.parts}
-    assert names == {
-        "position",
-        "authority",
-        "stream",
-        "index",
-        "bounds",
-        "page",
-        "control",
-        "requests",
-        "sums",
-    }
+    assert names == {"position", "authority", "stream", "index", "bounds", "page", "control", "requests", "sums"}
     assert len([name for name in store.parts if name.startswith("requests/")]) == 3
 
     root.write_policy(ROOT, "v600", request_id="r600")

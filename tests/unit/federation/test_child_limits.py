@@ -6,24 +6,11 @@ import pytest
 
 from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Lane
-from federation.sync.child_limits import (
-    DAY_MS,
-    ChildBudget,
-    DataCategory,
-    LimitMeasure,
-    read_child_limit,
-)
+from federation.sync.child_limits import DAY_MS, ChildBudget, DataCategory, LimitMeasure, read_child_limit
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.federation_fixture import ROOT, START_MS, MemoryController
-from tests.unit.federation.session_wire import (
-    Side,
-    connected,
-    exchange,
-    opened,
-    versions,
-    write_node,
-)
+from tests.unit.federation.session_wire import Side, connected, exchange, opened, versions, write_node
 
 HOUR_MS = DAY_MS // 24
 
@@ -91,9 +78,7 @@ def declare(controller: MemoryController, *limits: ChildLimit) -> None:
     """Declares the limits of a controller's children."""
     domain = controller.identity.domain
     spec = domain_pb2.DomainSpec(child_limits=limits)
-    controller.submit(
-        lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a")
-    )
+    controller.submit(lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a"))
 
 
 @pytest.fixture
@@ -102,9 +87,7 @@ def budget(root: MemoryController) -> ChildBudget:
     return ChildBudget(lambda: read_child_limit(root.state, ROOT, "region-a"), {}, START_MS)
 
 
-def linked(
-    region: MemoryController, root: MemoryController, budget: ChildBudget
-) -> tuple[Side, Side]:
+def linked(region: MemoryController, root: MemoryController, budget: ChildBudget) -> tuple[Side, Side]:
     return connected(region, root, {"get_budget": lambda _: budget})
 
 

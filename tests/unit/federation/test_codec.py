@@ -67,12 +67,7 @@ def test_decoded_write_has_the_event_fields_and_original_bytes() -> None:
     write = EventDecoder().decode(STREAM, 9, raw)
 
     assert write is not None
-    assert (write.dot, write.stamp, write.subject, write.aspect) == (
-        Dot(STREAM.origin, 9),
-        7,
-        "policies/p1",
-        "policy",
-    )
+    assert (write.dot, write.stamp, write.subject, write.aspect) == (Dot(STREAM.origin, 9), 7, "policies/p1", "policy")
     assert (write.context, write.resolves, write.term) == ((dot,), (dot,), (1, 2))
     assert (write.request_id, write.principal, write.unconfirmed) == ("r1", "user:alice", True)
     assert write.raw is raw
@@ -109,18 +104,7 @@ def test_event_round_trips(context: CausalContext) -> None:
     )
     write = EventDecoder().decode(STREAM, 9, raw)
     assert write == Write(
-        STREAM.origin,
-        9,
-        7,
-        "policies/p1",
-        POLICY,
-        context,
-        (1, 2),
-        "r1",
-        "user:alice",
-        True,
-        context,
-        raw,
+        STREAM.origin, 9, 7, "policies/p1", POLICY, context, (1, 2), "r1", "user:alice", True, context, raw
     )
     assert write.body() == body
     assert write.event().moved_from == moved_from
@@ -173,9 +157,7 @@ def test_malformed_event_is_rejected() -> None:
 
 def test_aspect_in_the_wrong_lane_is_rejected() -> None:
     with pytest.raises(InvalidWrite, match="belongs in lane CONTROL"):
-        EventDecoder().decode(
-            STREAM._replace(lane=Lane.STATE), 1, policy_event().SerializeToString()
-        )
+        EventDecoder().decode(STREAM._replace(lane=Lane.STATE), 1, policy_event().SerializeToString())
 
 
 def run_of(events: list[bytes]) -> event_pb2.Run:
@@ -219,9 +201,7 @@ ODD_FIELDS = [
 
 
 @given(st.lists(st.lists(st.sampled_from(ODD_FIELDS), max_size=2), min_size=4, max_size=8))
-def test_run_decoding_matches_per_event_decoding_for_any_field_encoding(
-    fields: list[list[bytes]],
-) -> None:
+def test_run_decoding_matches_per_event_decoding_for_any_field_encoding(fields: list[list[bytes]]) -> None:
     bare = event_pb2.Event(policy=policy_pb2.PolicySpec(version="v1")).SerializeToString()
     events = [bare + b"".join(some) for some in fields]
     run = run_of(events)
@@ -241,14 +221,7 @@ def test_stream_names_round_trip() -> None:
 
 
 @pytest.mark.parametrize(
-    "broken",
-    [
-        {"domain": ""},
-        {"controller": ""},
-        {"incarnation": "0"},
-        {"lane": 0},
-        {"lane": 99},
-    ],
+    "broken", [{"domain": ""}, {"controller": ""}, {"incarnation": "0"}, {"lane": 0}, {"lane": 99}]
 )
 def test_incomplete_stream_name_is_rejected(broken: dict[str, object]) -> None:
     message = stream_to_message(STREAM)

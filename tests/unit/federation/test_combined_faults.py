@@ -62,16 +62,12 @@ def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: Tree) -
     assert recovery.is_recovering(tree.region.state, tree.region.identity)
 
 
-def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_out(
-    tree: Tree,
-) -> None:
+def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_out(tree: Tree) -> None:
     region, zone = tree.region, tree.zone
     zone.write_policy(ZONE, "v1")
     stream = StreamId(ZONE, zone.identity.origin, Lane.CONTROL)
     deferred = decide_revocation(region.state, zone.name, ZONE, "stolen", is_recovering=True)
-    region.submit(
-        lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, deferred, principal="x")
-    )
+    region.submit(lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, deferred, principal="x"))
     tracker = DivergenceTracker(scope_of(region, PeerRole.CHILD, zone))
     tracker.record_position(stream, sync_pb2.StreamPosition(sequence=zone.state.received(stream)))
     assert not tracker.needs_new_comparison(tree_changed=True)
@@ -90,18 +86,14 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
     zone.set_back(end)
     zone.write_policy(ZONE, "other version")
     region.receive_from(zone)
-    detector = BundleForkDetector(
-        scope_of(region, PeerRole.PARENT, root), region.identity.incarnation
-    )
+    detector = BundleForkDetector(scope_of(region, PeerRole.PARENT, root), region.identity.incarnation)
 
     read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
     read_on(detector.add_run(run), region.read)
 
     search = detector.compare()
     assert read_on(search, region.read) == run
-    assert (
-        read_on(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
-    )
+    assert read_on(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
 
 
 def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
@@ -118,9 +110,7 @@ def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
     assert (len(root.state.siblings(key)), root.state.winner(key)) == (2, old)
 
     offset = root.state.next_offset
-    applied = root.state.apply(
-        offset, event_pb2.Commit(offset=offset, runs=transfer, clock=root.state.clock)
-    )
+    applied = root.state.apply(offset, event_pb2.Commit(offset=offset, runs=transfer, clock=root.state.clock))
 
     assert root.state.winner(key) == new
     assert key in applied.keys
@@ -130,10 +120,7 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: Tree) -> None:
     root = tree.root
     root.write_policy(ROOT, "v1")
     [write] = root.state.siblings(Key(ROOT, "policies/p1", POLICY))
-    stream, future = (
-        StreamId(ROOT, write.origin, Lane.CONTROL),
-        write._replace(stamp=write.stamp + (1 << 40)),
-    )
+    stream, future = (StreamId(ROOT, write.origin, Lane.CONTROL), write._replace(stamp=write.stamp + (1 << 40)))
     root.go_on_after("1")
 
     root.submit(lambda p: p.reappend(stream, future, 0, supersedes_reappended=True))

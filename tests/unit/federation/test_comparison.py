@@ -21,11 +21,7 @@ def compared(one: MemoryController, other: MemoryController) -> LogComparison:
 
 
 def positions(comparison: LogComparison) -> dict[StreamId, int]:
-    return {
-        stream_from_message(p.stream): p.sequence
-        for page in comparison.positions()
-        for p in page.positions
-    }
+    return {stream_from_message(p.stream): p.sequence for page in comparison.positions() for p in page.positions}
 
 
 def test_identical_domains_need_no_positions() -> None:
@@ -93,21 +89,13 @@ def test_many_domains_are_paginated_with_the_last_page_flagged() -> None:
 
     def decide(proposal: Proposal) -> None:
         for number in range(count - 1):
-            proposal.write(
-                f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a"
-            )
+            proposal.write(f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a")
 
     root.submit(decide)
     pages = LogComparison(root.state.streams.copy).digests()
-    assert [(len(page.digests), page.last) for page in pages] == [
-        (POSITIONS_PER_FRAME, False),
-        (5, True),
-    ]
+    assert [(len(page.digests), page.last) for page in pages] == [(POSITIONS_PER_FRAME, False), (5, True)]
     told = LogComparison(root.state.streams.copy).positions()
-    assert [(len(page.positions), page.last) for page in told] == [
-        (POSITIONS_PER_FRAME, False),
-        (5, True),
-    ]
+    assert [(len(page.positions), page.last) for page in told] == [(POSITIONS_PER_FRAME, False), (5, True)]
 
 
 def test_empty_controller_still_sends_its_comparison() -> None:

@@ -42,9 +42,7 @@ def is_marked(controller: MemoryController) -> bool:
     return not controller.state.confirmations.is_confirmed(ZONE, write)
 
 
-def test_write_is_confirmed_once_the_master_receives_it(
-    pair: tuple[MemoryController, MemoryController],
-) -> None:
+def test_write_is_confirmed_once_the_master_receives_it(pair: tuple[MemoryController, MemoryController]) -> None:
     root, zone = pair
     root.write_policy(ZONE, "in its place", unconfirmed=True)
     assert (confirm(root), confirm(zone)) == (0, 0)
@@ -61,9 +59,7 @@ def test_write_is_confirmed_once_the_master_receives_it(
     assert is_marked(root)
 
 
-def test_confirmation_can_arrive_before_the_write(
-    pair: tuple[MemoryController, MemoryController],
-) -> None:
+def test_confirmation_can_arrive_before_the_write(pair: tuple[MemoryController, MemoryController]) -> None:
     root, zone = pair
     root.write_policy(ZONE, "in its place", unconfirmed=True)
     zone.receive_from(root)
@@ -79,9 +75,7 @@ def test_confirmation_can_arrive_before_the_write(
     assert not other.state.confirmations.unconfirmed
 
 
-def test_confirmation_for_an_invalid_lane_is_ignored(
-    pair: tuple[MemoryController, MemoryController],
-) -> None:
+def test_confirmation_for_an_invalid_lane_is_ignored(pair: tuple[MemoryController, MemoryController]) -> None:
     _, zone = pair
     body = facts_pb2.Confirmation(controller="x", incarnation="1", lane=99, sequence=1)
     zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", CONFIRMATION, body, principal="x"))

@@ -17,9 +17,7 @@ ORIGINS = {name: Origin(name, "1") for name in "abcr"}
 
 def write(name: str, *, resolves: str = "", stamp: int = 0, raw: bytes = b"") -> Write:
     dots = tuple(Dot(ORIGINS[n], 1) for n in resolves)
-    return Write(
-        ORIGINS[name], 1, stamp, KEY.subject, KEY.aspect, dots, (), "", "", False, dots, raw
-    )
+    return Write(ORIGINS[name], 1, stamp, KEY.subject, KEY.aspect, dots, (), "", "", False, dots, raw)
 
 
 A, B, C = write("a"), write("b"), write("c")
@@ -149,8 +147,6 @@ def test_record_lists_siblings_winner_first_with_effective_timestamps() -> None:
 def test_oversized_record_omits_the_winning_value_first() -> None:
     large = bytes(MAX_RECORDED_VALUES_BYTES // 2 + 1)
     winner, loser = write("a", stamp=9, raw=large), write("b", stamp=1, raw=large)
-    due = UnrecordedConflict(
-        KEY, "id", (winner.dot, loser.dot), {w.dot: w for w in (winner, loser)}
-    )
+    due = UnrecordedConflict(KEY, "id", (winner.dot, loser.dot), {w.dot: w for w in (winner, loser)})
     record = build_conflict_record(due, rank, resolved=False)
     assert [len(s.event) for s in record.siblings] == [0, len(large)]

@@ -22,9 +22,7 @@ def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None
     """Declares what the controller's domain keeps."""
     domain = controller.identity.domain
     spec = domain_pb2.DomainSpec(parent=ROOT, restricted_data=kinds)
-    controller.submit(
-        lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a")
-    )
+    controller.submit(lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a"))
 
 
 def observe(controller: MemoryController, firmware: str) -> None:
@@ -98,9 +96,7 @@ def test_observations_are_withheld_while_restricted_and_sent_afterwards(
     assert firmware_at(root) == {"1.1"}
 
 
-def test_bundle_omits_the_same_data_as_a_link(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_bundle_omits_the_same_data_as_a_link(root: MemoryController, region: MemoryController) -> None:
     keep(region, OBSERVATIONS)
     observe(region, "1.0")
     write_node(region, "region-a")

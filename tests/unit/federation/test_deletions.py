@@ -38,20 +38,13 @@ DELETABLE = {
     "DeleteTpmManufacturer": ("tpm-manufacturers/m", ("tpm_manufacturer",)),
     "DeleteExemption": ("exemptions/e", ("exemption",)),
     "DeleteVexDocument": ("vex-documents/v", ("vex_document",)),
-    "DeleteNode": (
-        "nodes/n",
-        ("node_spec", "desired_state", "drift_waiver", "lifecycle", "attestation_baseline"),
-    ),
+    "DeleteNode": ("nodes/n", ("node_spec", "desired_state", "drift_waiver", "lifecycle", "attestation_baseline")),
     "DeletePolicy": ("policies/p", ("policy",)),
     "DeleteRelationship": ("relationships/r", ("relationship",)),
     "DeleteRoleBinding": ("bindings/b", ("role_binding",)),
     "DeleteJob": ("jobs/r", ("job",)),
 }
-KEYS = [
-    Key(ZONE, subject, ASPECTS[aspect])
-    for subject, aspects in DELETABLE.values()
-    for aspect in aspects
-]
+KEYS = [Key(ZONE, subject, ASPECTS[aspect]) for subject, aspects in DELETABLE.values() for aspect in aspects]
 each_value = pytest.mark.parametrize("key", KEYS, ids=lambda key: key.aspect)
 
 Pair = tuple[MemoryController, MemoryController]
@@ -104,9 +97,7 @@ def test_masters_write_wins_and_the_other_can_be_restored(pair: Pair, deleted_by
 
 
 @pytest.mark.parametrize("deleted_by", ["former master", "new master"])
-def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(
-    pair: Pair, deleted_by: str
-) -> None:
+def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(pair: Pair, deleted_by: str) -> None:
     root, zone = pair
     record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
@@ -191,18 +182,10 @@ def created(pair: Pair, key: Key) -> Key:
 
 def test_every_resource_that_can_be_deleted_is_tested() -> None:
     modules = [each.name for each in pkgutil.iter_modules(souverix.v1.__path__)]
-    files = [
-        importlib.import_module(f"souverix.v1.{m}").DESCRIPTOR
-        for m in modules
-        if m.endswith("_pb2")
-    ]
+    files = [importlib.import_module(f"souverix.v1.{m}").DESCRIPTOR for m in modules if m.endswith("_pb2")]
     methods = {m.name for file in files for s in file.services_by_name.values() for m in s.methods}
     # A payload is a file of one replica, and nobody can change it.
-    assert {m for m in methods if m.startswith("Delete")} == {
-        *DELETABLE,
-        "DeletePayload",
-        "DeleteReplica",
-    }
+    assert {m for m in methods if m.startswith("Delete")} == {*DELETABLE, "DeletePayload", "DeleteReplica"}
     assert sorted(key.aspect for key in KEYS) == sorted(VALUE_ASPECTS)
     for _, values in DELETABLE.values():
         assert len({ASPECTS[name].lane for name in values}) == 1
@@ -230,8 +213,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
         winner = controller.state.winner(existence)
         assert winner is not None
         assert winner.body().exists == (
-            change_wins
-            and key.aspect not in ("role_binding", "endorsement_key", "tpm_manufacturer")
+            change_wins and key.aspect not in ("role_binding", "endorsement_key", "tpm_manufacturer")
         )
 
 
@@ -252,9 +234,7 @@ def test_records_derived_from_reports_do_not_revive_a_deleted_node(pair: Pair) -
     assert not root.state.conflicts.open_keys
 
 
-def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion(
-    pair: Pair,
-) -> None:
+def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion(pair: Pair) -> None:
     root, zone = pair
     zone.set_strategy(ZONE, LAST_WRITE_WINS)
     key = Key(ZONE, "jobs/r", JOB)

@@ -12,9 +12,7 @@ from tests.federation_fixture import ROOT, controller_below, root_controller
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_new_root_controller_key_restarts_comparison_if_only_the_zone_has_its_events(
-    is_lost: bool,
-) -> None:
+def test_new_root_controller_key_restarts_comparison_if_only_the_zone_has_its_events(is_lost: bool) -> None:
     root = root_controller()
     region = controller_below(root, "region-control", "region")
     zone = controller_below(region, "zone-control", "zone")

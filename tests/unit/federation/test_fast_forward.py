@@ -25,16 +25,7 @@ from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSeale
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
-from tests.unit.federation.sealed_tree import (
-    POLICY,
-    ZONE,
-    Tree,
-    facts,
-    runs_of,
-    stream_of,
-    taken,
-    version,
-)
+from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, taken, version
 
 HOUR_MS = 3_600_000
 
@@ -48,18 +39,14 @@ def future_of(controller: MemoryController) -> tuple[Dot, ...]:
     return (Dot(controller.identity.origin, 10**9),)
 
 
-def replace(
-    parent: MemoryController, child: MemoryController, *, is_recovering: bool = False
-) -> Ed25519Signer:
+def replace(parent: MemoryController, child: MemoryController, *, is_recovering: bool = False) -> Ed25519Signer:
     """Revokes a controller, and returns the key that its replacement is granted."""
     key, name, domain = Ed25519Signer.generate(), child.name, child.identity.domain
 
     def decide(proposal: Proposal) -> None:
         state, subject = proposal.state, f"controllers/{name}"
         revocation = decide_revocation(state, name, domain, "stolen", is_recovering=is_recovering)
-        grant = build_key_grant(
-            state, name, domain, key.public_key, parent.now_ms, is_replacement=True
-        )
+        grant = build_key_grant(state, name, domain, key.public_key, parent.now_ms, is_replacement=True)
         proposal.write(domain, subject, STREAM_SEALED, revocation, principal="user:test")
         proposal.write(domain, subject, KEY_GRANT, grant, principal="user:test")
 
@@ -87,9 +74,7 @@ def restore(controller: MemoryController, backup: int) -> None:
 
 
 @pytest.mark.parametrize("incarnation", ["1", "1-7"])
-def test_a_revocation_voids_only_the_events_from_a_forged_context_on(
-    tree: Tree, incarnation: str
-) -> None:
+def test_a_revocation_voids_only_the_events_from_a_forged_context_on(tree: Tree, incarnation: str) -> None:
     def write_both(proposal: Proposal) -> None:
         context = (Dot(Origin(tree.root.name, incarnation), 10**9),)
         proposal.write(*POLICY, PolicySpec(version="honest"), principal="")
@@ -107,9 +92,7 @@ def test_a_revocation_voids_only_the_events_from_a_forged_context_on(
 
 
 @pytest.mark.parametrize("outcome", ["arrives", "is lost", "is void"])
-def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(
-    tree: Tree, outcome: str
-) -> None:
+def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(tree: Tree, outcome: str) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     backup = len(region.commits)
     region.write_policy(ZONE, "first")
@@ -202,13 +185,9 @@ def test_a_zone_keeps_writing_while_the_root_passes_on_a_claim_on_its_future(tre
 
 
 @pytest.mark.parametrize("lead", [1, 10**9])
-def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(
-    tree: Tree, lead: int
-) -> None:
+def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(tree: Tree, lead: int) -> None:
     write = tree.zone.write_policy(ZONE, "zone")
-    tree.zone.submit(
-        lambda p: p.write(ZONE, "policies/other", POLICY.aspect, PolicySpec(), principal="")
-    )
+    tree.zone.submit(lambda p: p.write(ZONE, "policies/other", POLICY.aspect, PolicySpec(), principal=""))
     forge(tree, (Dot(write.origin, write.sequence + lead),))
     tree.root.expel(tree.region.name)
     tree.root.write_policy(ZONE, "root")
@@ -257,9 +236,7 @@ def test_a_padded_context_does_not_make_later_writes_too_large(tree: Tree) -> No
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_an_incomplete_context_gives_the_same_values_in_any_order(
-    tree: Tree, order: tuple[int, ...]
-) -> None:
+def test_an_incomplete_context_gives_the_same_values_in_any_order(tree: Tree, order: tuple[int, ...]) -> None:
     context: tuple[Dot, ...] = ()
     runs = []
     for number in range(3):
@@ -287,12 +264,9 @@ def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize(
-    ("incarnation", "is_key_known"),
-    [("7", True), (LAST_INCARNATION, True), (LAST_INCARNATION, False)],
+    ("incarnation", "is_key_known"), [("7", True), (LAST_INCARNATION, True), (LAST_INCARNATION, False)]
 )
-def test_a_run_beyond_the_granted_generation_is_not_stored(
-    tree: Tree, incarnation: str, is_key_known: bool
-) -> None:
+def test_a_run_beyond_the_granted_generation_is_not_stored(tree: Tree, incarnation: str, is_key_known: bool) -> None:
     zone, write = tree.zone, tree.zone.write_policy(ZONE, "forged")
     stream = stream_of(zone)._replace(origin=Origin(zone.name, incarnation))
     signer = zone.signer if is_key_known else Ed25519Signer.generate()
@@ -328,9 +302,7 @@ def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: Tree, record: str) 
 def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: Tree) -> None:
     name = controller_below(tree.root, "sibling-control", "sibling").name
     sealed = StreamSealed(controller=name, domain=ZONE, incarnation="e")
-    tree.region.submit(
-        lambda p: p.write(ZONE, f"controllers/{name}", STREAM_SEALED, sealed, principal="")
-    )
+    tree.region.submit(lambda p: p.write(ZONE, f"controllers/{name}", STREAM_SEALED, sealed, principal=""))
 
     tree.root.receive_from(tree.region)
 
@@ -339,9 +311,7 @@ def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("incarnation", ["1-7", LAST_INCARNATION])
-def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(
-    tree: Tree, incarnation: str
-) -> None:
+def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(tree: Tree, incarnation: str) -> None:
     region = tree.region
     key = log_rollback.rollback_record_key(region.identity.domain, region.name)
     record = LogRolledBack(incarnation=incarnation, key_epoch=2**64 - 1, repeats=2**32 - 1)
@@ -385,9 +355,7 @@ def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> No
 
 @pytest.mark.parametrize("is_stolen_again", [False, True])
 @pytest.mark.parametrize("lost_rebuilds", [1, 2])
-def test_a_slow_clock_does_not_revoke_a_replacement(
-    tree: Tree, lost_rebuilds: int, is_stolen_again: bool
-) -> None:
+def test_a_slow_clock_does_not_revoke_a_replacement(tree: Tree, lost_rebuilds: int, is_stolen_again: bool) -> None:
     region, zone, backup = tree.region, tree.zone, len(tree.region.commits)
     stolen = [replace(region, zone) for _ in range(lost_rebuilds)]
     lost_runs = runs_of(region)

@@ -58,9 +58,7 @@ def test_arbitrary_contexts_give_the_same_values_in_any_order() -> None:
     for _ in range(500):
         writes = [
             template._replace(
-                origin=origin,
-                sequence=sequence,
-                context=tuple(chance.sample(citable, chance.randrange(5))),
+                origin=origin, sequence=sequence, context=tuple(chance.sample(citable, chance.randrange(5)))
             )
             for origin, sequence in chance.sample(dots, 4)
         ]

@@ -12,13 +12,7 @@ from federation.events.codec import EventDecoder, stream_from_message
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    read_on,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
 
 
 def grant_of(child: MemoryController, parent: MemoryController) -> SignedGrant:
@@ -41,9 +35,7 @@ def zone(root: MemoryController) -> MemoryController:
     return child
 
 
-def test_a_grant_takes_effect_only_when_admitted(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_a_grant_takes_effect_only_when_admitted(root: MemoryController, zone: MemoryController) -> None:
     grant = verify_grant(root.state, ROOT, grant_of(zone, root))
     assert "zone" not in root.state.authority.records
     assert lost_incarnation(root.state, grant) == "1"
@@ -69,10 +61,7 @@ def test_a_grant_takes_effect_only_when_admitted(
     ],
 )
 def test_corrupt_grant_is_rejected(
-    root: MemoryController,
-    zone: MemoryController,
-    damage: Callable[[SignedGrant], None],
-    error: str,
+    root: MemoryController, zone: MemoryController, damage: Callable[[SignedGrant], None], error: str
 ) -> None:
     grant = grant_of(zone, root)
     damage(grant)
@@ -80,9 +69,7 @@ def test_corrupt_grant_is_rejected(
         verify_grant(root.state, ROOT, grant)
 
 
-def test_the_events_of_an_unsigned_grant_are_not_decoded(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_the_events_of_an_unsigned_grant_are_not_decoded(root: MemoryController, zone: MemoryController) -> None:
     grant = grant_of(zone, root)
     grant.runs[0].seal.ClearField("signature")
     with mock.patch.object(EventDecoder, "decode_run") as decode, pytest.raises(GrantRejected):

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.log_rollback import (
-    get_latest_record,
-    has_unrecorded_restore,
-    rollback_record_key,
-)
+from controller.fleet.log_rollback import get_latest_record, has_unrecorded_restore, rollback_record_key
 from controller.pki.signing import Ed25519Signer
 from federation.errors import WrongState
 from federation.events.incarnations import (
@@ -55,9 +51,7 @@ def test_numbers_do_not_wrap_around() -> None:
             choose(LAST_INCARNATION, START_MS, b"")
 
 
-def test_restored_parent_does_not_grant_a_generation_again(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_restored_parent_does_not_grant_a_generation_again(root: MemoryController, region: MemoryController) -> None:
     root.expel(region.name)
     backup, generations = len(root.commits), set()
 
@@ -89,9 +83,7 @@ def test_restore_record_with_a_malformed_incarnation_is_ignored(
     root: MemoryController, region: MemoryController
 ) -> None:
     key = rollback_record_key("region-a", region.name)
-    region.submit(
-        lambda p: p.write(*key, LogRolledBack(incarnation="1" * 1000), principal="user:x")
-    )
+    region.submit(lambda p: p.write(*key, LogRolledBack(incarnation="1" * 1000), principal="user:x"))
     root.receive_from(region)
 
     assert root.state.siblings(key)

@@ -23,13 +23,7 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.components import app, running_app
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    read_on,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
 from tests.federation_store import contents
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
@@ -67,10 +61,7 @@ def forged(
     at = controller.state.received(stream) if first is None else first - 1
     follows = controller.state.chain_hash(stream) if first is None else chain_start(stream)
     event = event_pb2.Event(
-        stamp=1 << 60,
-        subject="policies/p1",
-        principal="user:forger",
-        policy=policy_pb2.PolicySpec(version=version),
+        stamp=1 << 60, subject="policies/p1", principal="user:forger", policy=policy_pb2.PolicySpec(version=version)
     ).SerializeToString()
     return event_pb2.Run(
         stream=own_runs(controller)[0].stream,
@@ -87,9 +78,7 @@ def receipt(at: MemoryController, run: event_pb2.Run) -> Receipt:
     return at.submit(receive)
 
 
-def test_events_signed_with_the_new_key_are_accepted(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_events_signed_with_the_new_key_are_accepted(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     old = region.signer.key_id
     region.change_key(root)
@@ -103,9 +92,7 @@ def test_events_signed_with_the_new_key_are_accepted(
     assert contents(root.replayed()) == contents(root.state)
 
 
-def test_peer_that_missed_many_changes_verifies_them_all(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_peer_that_missed_many_changes_verifies_them_all(root: MemoryController, region: MemoryController) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
         region.change_key(root)
@@ -116,18 +103,14 @@ def test_peer_that_missed_many_changes_verifies_them_all(
     assert version(root) == "last"
 
 
-def test_root_controller_key_is_granted_by_the_root_key(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_root_controller_key_is_granted_by_the_root_key(root: MemoryController, region: MemoryController) -> None:
     root.change_key()
     root.write_policy(ROOT, "v1")
     region.receive_from(root)
     assert version(region, Key(ROOT, "policies/p1", aspects.POLICY)) == "v1"
 
 
-def test_events_with_an_unknown_key_wait_for_its_grant(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_events_with_an_unknown_key_wait_for_its_grant(root: MemoryController, region: MemoryController) -> None:
     zone = controller_below(region, "zone-control", "zone")
     region.change_key(root)
     body = node_pb2.ActualState(components=running_app("v1"))
@@ -143,9 +126,7 @@ def test_events_with_an_unknown_key_wait_for_its_grant(
     assert (held.applied, len(held.waiting)) == (1, 0)
 
 
-def test_old_key_cannot_sign_beyond_its_range(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: MemoryController) -> None:
     old = region.signer
     region.write_policy("region-a", "v1")
     region.change_key(root)
@@ -198,18 +179,14 @@ def test_a_key_retires_only_the_keys_that_it_replaces(
     root.grant_next_key(region, next_key)
     controller, key = (root.name, root.signer) if victim == "parent" else (region.name, next_key)
     record = facts_pb2.KeyRetirement(controller=controller, domain="region-a", key_id=key.key_id)
-    region.submit(
-        lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x")
-    )
+    region.submit(lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x"))
 
     root.receive_from(region)
 
     assert not root.state.keys.is_retired(controller, "region-a", key.key_id)
 
 
-def test_a_revocation_covers_an_unused_grant(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_a_revocation_covers_an_unused_grant(root: MemoryController, region: MemoryController) -> None:
     region.signer = Ed25519Signer.generate()
     root.grant_next_key(region, region.signer)
     region.receive_from(root)
@@ -225,9 +202,7 @@ def test_a_revocation_covers_an_unused_grant(
         assert receipt(root, own_runs(region)[-1]) is Receipt.QUARANTINED
 
 
-def test_a_change_also_retires_an_unused_grant(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_a_change_also_retires_an_unused_grant(root: MemoryController, region: MemoryController) -> None:
     root.grant_next_key(region, unused := Ed25519Signer.generate())
     region.change_key(root)
     root.receive_from(region)
@@ -246,25 +221,16 @@ def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
     assert version(root) == "v1"
 
 
-def test_a_second_retirement_cannot_void_earlier_events(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_a_second_retirement_cannot_void_earlier_events(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    record = facts_pb2.KeyRetirement(
-        controller=region.name, domain="region-a", key_id=region.signer.key_id
-    )
+    record = facts_pb2.KeyRetirement(controller=region.name, domain="region-a", key_id=region.signer.key_id)
     region.change_key(root)
-    region.submit(
-        lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x")
-    )
+    region.submit(lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x"))
     root.receive_from(region)
     assert version(root) == "v1"
 
 
-def test_controller_with_a_superseded_key_cannot_write(
-    root: MemoryController,
-    region: MemoryController,
-) -> None:
+def test_controller_with_a_superseded_key_cannot_write(root: MemoryController, region: MemoryController) -> None:
     old = region.signer
     region.change_key(root)
     region.signer = old
@@ -305,11 +271,7 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     fork = sync_pb2.StreamPosition(sequence=common)
     result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
-    assert (result.lost_incarnation, result.local_truncations, result.peer_truncations) == (
-        "",
-        {},
-        {stream: common},
-    )
+    assert (result.lost_incarnation, result.local_truncations, result.peer_truncations) == ("", {}, {stream: common})
 
 
 def test_only_the_parent_can_return_missed_events_long_after_a_restore(
@@ -354,9 +316,7 @@ def test_an_operator_can_accept_a_retirement_whose_grant_is_lost(
         chain_hash=last.seal.chain_hash,
         decision="BATCH_DECISION_ACCEPT",
     )
-    root.submit(
-        lambda p: p.write("region-a", "runs/1", aspects.RUN_DECISION, decision, principal="x")
-    )
+    root.submit(lambda p: p.write("region-a", "runs/1", aspects.RUN_DECISION, decision, principal="x"))
 
     assert version(root) == "v1"
 

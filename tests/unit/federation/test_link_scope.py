@@ -41,10 +41,7 @@ def sent(scope: LinkScope, lane: Lane = Lane.STATE) -> set[str]:
 
 
 def test_the_local_lane_is_neither_sent_nor_accepted() -> None:
-    for scope in (
-        scope_of("edge-a1", PeerRole.PARENT, "region-a"),
-        scope_of("region-a", PeerRole.CHILD, "edge-a1"),
-    ):
+    for scope in (scope_of("edge-a1", PeerRole.PARENT, "region-a"), scope_of("region-a", PeerRole.CHILD, "edge-a1")):
         assert sent(scope, Lane.LOCAL) == set()
         assert scope.is_forbidden(stream("edge-a1", Lane.LOCAL))
 
@@ -92,14 +89,10 @@ def test_child_without_a_known_tree_sends_its_own_domain() -> None:
 def test_only_writes_from_a_childs_subtree_count_toward_its_limits() -> None:
     scope = scope_of("region-a", PeerRole.CHILD, "edge-a1")
     for controller, domain in [("above", "region-a"), ("child", "edge-a1"), ("below", "cell-1")]:
-        record = authority_pb2.AuthorityRecord(
-            domain=domain, parent=PARENTS[domain], term=2, controller=controller
-        )
+        record = authority_pb2.AuthorityRecord(domain=domain, parent=PARENTS[domain], term=2, controller=controller)
         scope.table.put(record)
     written = {
-        controller: scope.is_from_downstream(
-            StreamId("edge-a1", Origin(controller, "1"), Lane.STATE)
-        )
+        controller: scope.is_from_downstream(StreamId("edge-a1", Origin(controller, "1"), Lane.STATE))
         for controller in ("above", "child", "below", "unknown")
     }
     assert written == {"above": False, "child": True, "below": True, "unknown": True}

@@ -15,9 +15,7 @@ from tests.unit.federation.sealed_tree import ZONE, Tree
 
 
 def hold_report(zone: MemoryController) -> event_pb2.Run:
-    zone.submit(
-        lambda p: p.write(ZONE, "nodes/n1", LOCAL_REPORT, ActualState(), principal="node:n1")
-    )
+    zone.submit(lambda p: p.write(ZONE, "nodes/n1", LOCAL_REPORT, ActualState(), principal="node:n1"))
     return zone.commits[-1].runs[0]
 
 
@@ -28,9 +26,7 @@ def test_a_peer_cannot_request_events_or_seals() -> None:
     with pytest.raises(PeerError, match="local lane"):
         read_on(answer_show_run(zone.state, sync_pb2.ShowRun(after={"stream": stream})), zone.read)
     with pytest.raises(PeerError, match="local lane"):
-        read_on(
-            answer_find_fork(zone.state, sync_pb2.FindFork(streams=[{"stream": stream}])), zone.read
-        )
+        read_on(answer_find_fork(zone.state, sync_pb2.FindFork(streams=[{"stream": stream}])), zone.read)
 
 
 def test_positions_that_a_peer_claims_are_not_compared() -> None:

@@ -11,13 +11,7 @@ from federation.events.codec import ASPECTS, BODY_TAGS, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
-from federation.sync.fork_search import (
-    ForkResult,
-    PeerPosition,
-    answer_find_fork,
-    compare,
-    plan_parent_truncations,
-)
+from federation.sync.fork_search import ForkResult, PeerPosition, answer_find_fork, compare, plan_parent_truncations
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -50,9 +44,7 @@ def repaired(side: Side, other: Side) -> tuple[Side, Side]:
     """Does what follows from the comparison of one side, which is to truncate, and connects both anew."""
     found, controller = side.comparison, side.controller
     assert found is not None
-    controller.submit(
-        lambda p: truncate(p, found.local_truncations, other.controller.name, found.adopted_offset)
-    )
+    controller.submit(lambda p: truncate(p, found.local_truncations, other.controller.name, found.adopted_offset))
     controller.go_on_after(controller.identity.incarnation)
     if side.session.peer_role.value == "parent":
         return connected(controller, other.controller)
@@ -61,9 +53,7 @@ def repaired(side: Side, other: Side) -> tuple[Side, Side]:
 
 
 @pytest.mark.parametrize("restored", ["region", "root"])
-def test_lost_events_are_recovered(
-    root: MemoryController, region: MemoryController, restored: str
-) -> None:
+def test_lost_events_are_recovered(root: MemoryController, region: MemoryController, restored: str) -> None:
     controller = region if restored == "region" else root
     connected(region, root)
     end = forget(controller, "v1", "v2")
@@ -107,9 +97,7 @@ def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     side, other = (below, above) if controller is region else (above, below)
     assert side.comparison is not None
     stream = stream_of(controller)
-    assert kept_sequences(side.comparison.local_truncations) == {
-        stream: controller.state.received(stream) - 3
-    }
+    assert kept_sequences(side.comparison.local_truncations) == {stream: controller.state.received(stream) - 3}
 
     one, two = repaired(side, other)
     assert one.session.is_in_sync
@@ -192,10 +180,7 @@ def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
     # The child is faster than the parent.
     _, above = connected(zone, region)
     assert above.comparison is not None
-    assert (above.comparison.local_truncations, above.comparison.peer_truncations) == (
-        {},
-        {stream: fork},
-    )
+    assert (above.comparison.local_truncations, above.comparison.peer_truncations) == ({}, {stream: fork})
     zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal(sequence=fork)}, region.name))
     connected(zone, region)
     connected(region, root)
@@ -240,9 +225,7 @@ def test_no_fork_is_found_if_the_childs_events_and_more_arrive_during_the_search
     connected(region, root)
     assert region.state.received(stream) > held.sequence
     while isinstance(outcome, sync_pb2.FindFork):
-        outcome = read_on(
-            search, region.read, read_on(answer_find_fork(zone.state, outcome), zone.read)
-        )
+        outcome = read_on(search, region.read, read_on(answer_find_fork(zone.state, outcome), zone.read))
     assert outcome == ForkResult()
 
 
@@ -283,9 +266,7 @@ def test_child_must_prove_events_that_it_claims_the_parent_lost(
         read_on(search, root.read, sync_pb2.ForkFound(seals=[forged]))
 
 
-def test_parent_cannot_truncate_streams_written_downstream(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_parent_cannot_truncate_streams_written_downstream(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     connected(region, root)
     said = sync_pb2.Truncate()
@@ -317,9 +298,7 @@ def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     region.write_policy("region-a", "x1")
     below, above = connected(region, root)
     repaired(below, above)
-    assert [o.write.body().version for o in region.state.reappend_queue.masked_writes.values()] == [
-        "v1"
-    ]
+    assert [o.write.body().version for o in region.state.reappend_queue.masked_writes.values()] == ["v1"]
     region.submit(reappend_masked)
     assert not region.state.reappend_queue
     connected(region, root)
@@ -327,9 +306,7 @@ def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     assert versions(root, "region-a") >= {"v1", "x1"}
 
 
-def test_a_write_in_the_commit_of_a_truncation_hides_nothing(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_a_write_in_the_commit_of_a_truncation_hides_nothing(root: MemoryController, region: MemoryController) -> None:
     write_two_versions(region, root)
     found = connected(region, root)[0].comparison
     assert found is not None
@@ -436,10 +413,7 @@ def test_a_second_truncation_keeps_the_events_that_await_reappending(
     region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, root.name))
     region.go_on_after("1")
 
-    assert set(region.state.iter_subjects("region-a", "policies")) == {
-        "policies/other",
-        "policies/p1",
-    }
+    assert set(region.state.iter_subjects("region-a", "policies")) == {"policies/other", "policies/p1"}
     assert not region.replayed().reappend_queue
 
 
@@ -462,9 +436,7 @@ def test_a_parents_manifest_reveals_a_rollback_or_fork_without_any_events(
     assert needs_full_bundle()
 
 
-def test_only_the_later_of_two_concurrent_repairs_truncates(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_only_the_later_of_two_concurrent_repairs_truncates(root: MemoryController, region: MemoryController) -> None:
     write_two_versions(region, root)
     earlier, later = connected(region, root), connected(region, root)
 

@@ -41,9 +41,7 @@ def restore(at: MemoryController, offset: int) -> None:
 
 def retire(at: MemoryController, domain: str, seen: CausalContext | None = None) -> None:
     retirement = authority_pb2.Retirement(domain=domain)
-    at.submit(
-        lambda p: p.write(*retirement_key(domain), retirement, principal="user:alice", context=seen)
-    )
+    at.submit(lambda p: p.write(*retirement_key(domain), retirement, principal="user:alice", context=seen))
 
 
 def revoke(at: MemoryController, name: str, reason: str = "") -> Key:
@@ -70,9 +68,7 @@ def zone(root: MemoryController) -> MemoryController:
     return zone
 
 
-def test_a_lost_join_is_listed_but_not_reinstated(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_a_lost_join_is_listed_but_not_reinstated(root: MemoryController, zone: MemoryController) -> None:
     restore(root, 1)
 
     assert [record.controller for record in reconcile(root).find_lost_members()] == [zone.name]
@@ -80,9 +76,7 @@ def test_a_lost_join_is_listed_but_not_reinstated(
 
 
 @pytest.mark.usefixtures("zone")
-def test_many_revocations_are_copied_once_and_reinstated(
-    root: MemoryController,
-) -> None:
+def test_many_revocations_are_copied_once_and_reinstated(root: MemoryController) -> None:
     backup = len(root.commits)
     keys = [revoke(root, f"serial-{number}") for number in range(2 * BATCH_SIZE)]
     reconcile(root)
@@ -110,9 +104,7 @@ def test_a_reinstated_decision_does_not_override_a_later_one(root: MemoryControl
     assert key.require(root.state).reason == "later"
 
 
-def test_the_decisions_of_a_child_are_not_sent_to_its_siblings(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_the_decisions_of_a_child_are_not_sent_to_its_siblings(root: MemoryController, zone: MemoryController) -> None:
     before = copies_at(root)
     revoke(zone, "bob")
     root.receive_from(zone)
@@ -123,9 +115,7 @@ def test_the_decisions_of_a_child_are_not_sent_to_its_siblings(
 
 
 @pytest.mark.parametrize("domain", [ROOT, "zone"])
-def test_a_child_cannot_forge_a_copy(
-    root: MemoryController, zone: MemoryController, domain: str
-) -> None:
+def test_a_child_cannot_forge_a_copy(root: MemoryController, zone: MemoryController, domain: str) -> None:
     controller_below(root, "victim-control", "victim")
     event = event_pb2.Event(subject="domains/victim", retirement={"domain": "victim"})
     content = event_pb2.MembershipCopy.Content(
@@ -151,9 +141,7 @@ def test_a_child_cannot_forge_a_copy(
     assert "victim" in root.state.authority.retired
 
 
-def test_a_forged_context_does_not_cause_endless_writes(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_a_forged_context_does_not_cause_endless_writes(root: MemoryController, zone: MemoryController) -> None:
     controller_below(zone, "site-control", "site")
     root.receive_from(zone)
     backup = len(root.commits)
@@ -192,18 +180,14 @@ def test_a_zone_cannot_keep_a_lost_revocation_from_being_reinstated(
     assert lost.body() in [each.body() for each in root.state.siblings(key)]
 
 
-def test_the_writes_of_a_child_cause_no_work(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_the_writes_of_a_child_cause_no_work(root: MemoryController, zone: MemoryController) -> None:
     copies = reconcile(root)
 
     def flood(proposal: Proposal) -> None:
         for number in range(2 * BATCH_SIZE):
             spec, copy = revocation_pb2.RevocationSpec(), event_pb2.MembershipCopy()
             proposal.write("zone", f"revocations/{number}", REVOCATION, spec, principal="")
-            proposal.write(
-                "zone", f"membership-copies/{number}", MEMBERSHIP_COPY, copy, principal=""
-            )
+            proposal.write("zone", f"membership-copies/{number}", MEMBERSHIP_COPY, copy, principal="")
 
     zone.submit(flood)
     root.receive_from(zone)

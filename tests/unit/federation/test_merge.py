@@ -46,9 +46,7 @@ def write(
     principal, request_id = request
     aspect: Aspect = EXISTENCE if isinstance(value, facts_pb2.Existence) else KEY.aspect
     event = event_pb2.Event()
-    getattr(event, aspect).CopyFrom(
-        value or policy_pb2.PolicySpec(version=f"{origin.controller}{sequence}")
-    )
+    getattr(event, aspect).CopyFrom(value or policy_pb2.PolicySpec(version=f"{origin.controller}{sequence}"))
     return Write(
         origin,
         sequence,
@@ -66,9 +64,7 @@ def write(
 
 
 def rank(_: Key, write: Write) -> Precedence:
-    return Precedence(
-        write.term, write_weight(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp
-    )
+    return Precedence(write.term, write_weight(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp)
 
 
 def folded(writes: list[Write]) -> Siblings:
@@ -103,9 +99,7 @@ def histories(draw: st.DrawFn) -> list[Write]:
 
 
 @given(histories(), st.randoms(use_true_random=False))
-def test_siblings_are_independent_of_write_order_and_duplicates(
-    history: list[Write], chance: random.Random
-) -> None:
+def test_siblings_are_independent_of_write_order_and_duplicates(history: list[Write], chance: random.Random) -> None:
     shuffled = history + chance.choices(history, k=5)
     chance.shuffle(shuffled)
     assert set(folded(shuffled)) == set(folded(history))
@@ -131,9 +125,7 @@ def test_merge_is_idempotent(history: list[Write]) -> None:
 
 
 @given(histories(), st.randoms(use_true_random=False))
-def test_winner_and_etag_do_not_depend_on_order(
-    history: list[Write], chance: random.Random
-) -> None:
+def test_winner_and_etag_do_not_depend_on_order(history: list[Write], chance: random.Random) -> None:
     shuffled = list(history)
     chance.shuffle(shuffled)
     one, other = folded(history), folded(shuffled)
@@ -224,11 +216,7 @@ def test_two_requests_under_one_id_are_a_conflict() -> None:
 
 def test_etag_changes_with_the_siblings_and_with_the_winner() -> None:
     one, other = write(A, 1), write(B, 1)
-    etags = {
-        compute_etag((one,), one),
-        compute_etag((one, other), one),
-        compute_etag((one, other), other),
-    }
+    etags = {compute_etag((one,), one), compute_etag((one, other), one), compute_etag((one, other), other)}
     assert len(etags) == 3
 
 

@@ -8,13 +8,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, KEY_GRANT
 from federation.events.identifiers import Lane
-from federation.state.moves import (
-    MOVING_IN,
-    find_due_switch,
-    get_known_moves,
-    move_key,
-    pause_reason,
-)
+from federation.state.moves import MOVING_IN, find_due_switch, get_known_moves, move_key, pause_reason
 from federation.writes import moves
 from federation.writes.moves import MovePhase
 from souverix.internal.v1.facts_pb2 import KeyGrant
@@ -33,17 +27,11 @@ def receive_control_lane(to: MemoryController, sender: MemoryController, without
     """Receives what a link sends first; nothing of the domain `without`."""
     for run in (run for commit in sender.commits for run in commit.runs):
         stream = run.stream
-        if (
-            Lane(stream.lane) is Lane.CONTROL
-            and without != stream.domain
-            and to.name != stream.controller
-        ):
+        if Lane(stream.lane) is Lane.CONTROL and without != stream.domain and to.name != stream.controller:
             to.receive(sender.name, run)
 
 
-def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(
-    site: Site,
-) -> None:
+def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(site: Site) -> None:
     receive_control_lane(site.root, site.zone)
     assert site.coordinate() is MovePhase.OFFERED
     site.root.receive_from(site.zone)
@@ -54,18 +42,14 @@ def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(
 def test_successor_waits_for_copies_that_arrive_after_the_last_step(site: Site) -> None:
     successor = site.successor()
     receive_control_lane(successor, site.root)
-    assert [MovePhase(move.phase) for move in get_known_moves(successor.state)] == [
-        MovePhase.COPIED
-    ]
+    assert [MovePhase(move.phase) for move in get_known_moves(successor.state)] == [MovePhase.COPIED]
     assert pause_reason(successor.state, "new") == MOVING_IN
     successor.receive_from(site.root)
     assert not pause_reason(successor.state, "new")
     assert ACTUAL_STATE.read(successor.state, "new", NODE) == REPORT
 
 
-def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirmation(
-    site: Site,
-) -> None:
+def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirmation(site: Site) -> None:
     root, region = site.root, site.region
     site.finish()
     region.write_policy("zone", "cut off", unconfirmed=True)
@@ -81,9 +65,7 @@ def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirm
 
 
 @pytest.mark.parametrize("rewritten_count", [0, 1, 2, 3])
-def test_restored_coordinator_copies_only_a_former_parents_original_writes(
-    site: Site, rewritten_count: int
-) -> None:
+def test_restored_coordinator_copies_only_a_former_parents_original_writes(site: Site, rewritten_count: int) -> None:
     root, region = site.root, site.region
     site.finish()
     root_backup, region_backup = len(root.commits), len(region.commits)
@@ -111,20 +93,13 @@ def test_restored_coordinator_copies_only_a_former_parents_original_writes(
     assert is_copied == (not rewritten_count)
 
 
-def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(
-    site: Site,
-) -> None:
+def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(site: Site) -> None:
     site.finish()
     stranger = MemoryController("x-control", "zone", site.root.root_signer)
     grant = KeyGrant(
-        controller=stranger.name,
-        domain="zone",
-        key_id=stranger.signer.key_id,
-        public_key=stranger.signer.public_key,
+        controller=stranger.name, domain="zone", key_id=stranger.signer.key_id, public_key=stranger.signer.public_key
     )
-    site.region.submit(
-        lambda p: p.write("zone", "controllers/x-control", KEY_GRANT, grant, principal="user:thief")
-    )
+    site.region.submit(lambda p: p.write("zone", "controllers/x-control", KEY_GRANT, grant, principal="user:thief"))
     stranger.receive_from(site.region)
     stranger.write_policy("zone", "forged")
     site.root.receive_from(stranger)

@@ -14,11 +14,7 @@ from controller.fleet.state_view import NodePlacement, find_node_placement
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.state.name_collisions import (
-    find_domains_with_collision,
-    is_blocked_by_collision,
-    is_declined,
-)
+from federation.state.name_collisions import find_domains_with_collision, is_blocked_by_collision, is_declined
 from federation.sync.bundles import BundleChecker, RunStatus, stream_positions
 from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope
@@ -105,9 +101,7 @@ def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
         write(ROOT, "jobs/r", EXISTENCE, facts_pb2.Existence(exists=True))
         write(ROOT, "jobs/r", JOB, JobSpec())
         for domain in ("a", "b"):
-            record = plan_transfer(
-                root.state, root.name, domain, root.name, force=True, reason="a test"
-            )
+            record = plan_transfer(root.state, root.name, domain, root.name, force=True, reason="a test")
             write(*authority_key(domain), record)
 
     for region in (a, b):
@@ -136,16 +130,11 @@ def test_collision_outcome_survives_data_loss_at_the_ancestor(
     assert versions(root, "staging") == {"of a-control"}
 
 
-def test_two_claims_are_not_decided_in_one_commit(
-    root: MemoryController, a: MemoryController
-) -> None:
+def test_two_claims_are_not_decided_in_one_commit(root: MemoryController, a: MemoryController) -> None:
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
     [run] = own_runs(a)
-    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (
-        Receipt.ACCEPTED,
-        True,
-    )
+    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (Receipt.ACCEPTED, True)
 
 
 def test_collision_is_recorded_although_its_first_proposal_was_discarded(
@@ -214,14 +203,10 @@ def test_bundle_is_imported_without_its_losing_claim(
     root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
     assert versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
-    assert all(
-        each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted)
-    )
+    assert all(each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted))
 
 
-def test_key_for_an_upstream_controller_id_is_declined(
-    root: MemoryController, b: MemoryController
-) -> None:
+def test_key_for_an_upstream_controller_id_is_declined(root: MemoryController, b: MemoryController) -> None:
     b.declare("zone", "b")
     sync(b, root)
     grant = facts_pb2.KeyGrant(
@@ -262,10 +247,7 @@ def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_sessi
 
 
 def test_pending_streams_of_one_child_do_not_block_other_children(
-    root: MemoryController,
-    a: MemoryController,
-    b: MemoryController,
-    monkeypatch: pytest.MonkeyPatch,
+    root: MemoryController, a: MemoryController, b: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("federation.writes.receipt.MAX_BLOCKED_STREAMS", 1)
     write_node(a, "nowhere")
@@ -324,9 +306,7 @@ def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
     assert find_node_placement(root.state, NODE) == NodePlacement("z1", 1)
 
 
-def test_reordered_moves_are_not_a_collision(
-    root: MemoryController, a: MemoryController, b: MemoryController
-) -> None:
+def test_reordered_moves_are_not_a_collision(root: MemoryController, a: MemoryController, b: MemoryController) -> None:
     place(b)
     sync(b, root)
     b.declare("inner", "b")

@@ -52,12 +52,8 @@ def new_outbox(
     return Outbox(controller.state, wanted, batch_events, max_deferred_bytes)
 
 
-def outbox_of(
-    controller: MemoryController, batch_events: int = 0, max_deferred_bytes: int = PLENTY
-) -> Outbox:
-    outbox = new_outbox(
-        controller, batch_events=batch_events, max_deferred_bytes=max_deferred_bytes
-    )
+def outbox_of(controller: MemoryController, batch_events: int = 0, max_deferred_bytes: int = PLENTY) -> Outbox:
+    outbox = new_outbox(controller, batch_events=batch_events, max_deferred_bytes=max_deferred_bytes)
     outbox.reposition()
     return outbox
 
@@ -72,22 +68,15 @@ def frames(outbox: Outbox, in_flight_bytes: int = 0) -> list[tuple[sync_pb2.Runs
 
 def write_node(controller: MemoryController, name: str = "n1", size: int = 1) -> None:
     spec = node_pb2.NodeSpec(display_name="x" * size)
-    controller.submit(
-        lambda p: p.write("region-a", f"nodes/{name}", NODE_SPEC, spec, principal="user:a")
-    )
+    controller.submit(lambda p: p.write("region-a", f"nodes/{name}", NODE_SPEC, spec, principal="user:a"))
 
 
-def commits_from(
-    controller: MemoryController, reading: ReadLog, count: int = 1000
-) -> list[event_pb2.Commit]:
+def commits_from(controller: MemoryController, reading: ReadLog, count: int = 1000) -> list[event_pb2.Commit]:
     return controller.commits[reading.first_offset : reading.first_offset + count]
 
 
 def spans(runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
-    return [
-        (stream_from_message(run.stream), run.first_sequence, run.seal.sequence)
-        for run in runs.runs
-    ]
+    return [(stream_from_message(run.stream), run.first_sequence, run.seal.sequence) for run in runs.runs]
 
 
 def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
@@ -110,9 +99,7 @@ def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId
     return found
 
 
-def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_seal(
-    region: MemoryController,
-) -> None:
+def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_seal(region: MemoryController) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
     outbox = outbox_of(region)
@@ -159,9 +146,7 @@ def test_joined_runs_and_frames_are_split_by_size(region: MemoryController) -> N
 def test_runs_per_frame_are_limited(region: MemoryController) -> None:
     def decide(proposal: Proposal) -> None:
         for number in range(MAX_RUNS_PER_FRAME + 1):
-            proposal.write(
-                f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a"
-            )
+            proposal.write(f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a")
 
     region.submit(decide)
     outbox = outbox_of(region)
@@ -181,9 +166,7 @@ def overtaken(region: MemoryController) -> None:
 
 
 @pytest.mark.parametrize("max_deferred_bytes", [1, 300, PLENTY])
-def test_control_events_overtake_earlier_events(
-    region: MemoryController, max_deferred_bytes: int
-) -> None:
+def test_control_events_overtake_earlier_events(region: MemoryController, max_deferred_bytes: int) -> None:
     overtaken(region)
     outbox = outbox_of(region, max_deferred_bytes=max_deferred_bytes)
     order = []
@@ -194,9 +177,7 @@ def test_control_events_overtake_earlier_events(
             order += spans(frame[0].runs)
     assert order[0] == (control_of(region), 1, 1)
     assert [span for stream, *span in order if stream.lane is Lane.CONTROL] == [[1, 1]]
-    numbers = [
-        n for s, first, last in order if s.lane is Lane.STATE for n in range(first, last + 1)
-    ]
+    numbers = [n for s, first, last in order if s.lane is Lane.STATE for n in range(first, last + 1)]
     assert numbers == list(range(1, 16))
 
 
@@ -225,9 +206,7 @@ def test_link_stays_busy_while_scanning_for_control_events(region: MemoryControl
     assert spans(lead[0].runs) == [(state_of(region), 1, 3)]
 
 
-def test_control_event_written_during_a_backlog_is_fetched_separately(
-    region: MemoryController,
-) -> None:
+def test_control_event_written_during_a_backlog_is_fetched_separately(region: MemoryController) -> None:
     for _ in range(CONTROL_SEEK_COMMITS + 10):
         write_node(region)
     outbox = outbox_of(region, max_deferred_bytes=1)
@@ -255,9 +234,7 @@ def test_backlog_leaves_capacity_for_live_control_events(region: MemoryControlle
     assert outbox.next_frame(0, expect_control_events=True) is not None
 
 
-def test_joined_run_is_split_at_its_seals_during_live_control_traffic(
-    region: MemoryController,
-) -> None:
+def test_joined_run_is_split_at_its_seals_during_live_control_traffic(region: MemoryController) -> None:
     for _ in range(9):
         write_node(region, size=PART_BYTES // 2)
     region.write_policy("region-a", "urgent")
@@ -295,9 +272,7 @@ def test_only_requested_streams_are_sent(region: MemoryController) -> None:
 
 def test_only_missing_events_are_sent_even_within_a_run(region: MemoryController) -> None:
     key = Key("region-a", "nodes/n1", NODE_SPEC)
-    region.submit(
-        lambda p: [p.write(*key, node_pb2.NodeSpec(), principal="user:a") for _ in range(5)]
-    )
+    region.submit(lambda p: [p.write(*key, node_pb2.NodeSpec(), principal="user:a") for _ in range(5)])
     write_node(region)
     outbox = new_outbox(region)
     outbox.record_peer_position(state_of(region), 3)
@@ -327,9 +302,7 @@ def test_reading_starts_at_the_peers_first_missing_event(region: MemoryControlle
     assert reading.first_offset == fifth
 
 
-def test_stream_requested_mid_session_is_sent_from_its_first_event(
-    region: MemoryController,
-) -> None:
+def test_stream_requested_mid_session_is_sent_from_its_first_event(region: MemoryController) -> None:
     wanted = {control_of(region)}
     for _ in range(4):
         write_node(region)
@@ -360,10 +333,7 @@ def test_in_flight_read_does_not_undo_repositioning(region: MemoryController) ->
     outbox.reposition()
     outbox.add_commits(reading, commits_from(region, reading))
 
-    assert sorted(taken(outbox) + drained(region, outbox)) == [
-        (control_of(region), 1, 1),
-        (state_of(region), 1, 1),
-    ]
+    assert sorted(taken(outbox) + drained(region, outbox)) == [(control_of(region), 1, 1), (state_of(region), 1, 1)]
 
 
 def test_control_stream_requested_mid_session_also_has_priority(region: MemoryController) -> None:

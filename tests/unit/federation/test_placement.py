@@ -46,9 +46,7 @@ class Fleet:
         self.root.receive_from(self.old)
 
     def move(self) -> facts_pb2.Placement:
-        return self.root.submit(
-            lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice", request_id="move-1")
-        )
+        return self.root.submit(lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice", request_id="move-1"))
 
 
 class RegionalFleet(Fleet):
@@ -70,9 +68,7 @@ def create(proposal: Proposal) -> None:
         ("node_spec", node_pb2.NodeSpec(display_name="one")),
         ("desired_state", node_pb2.DesiredState(components=app("v1"))),
     ):
-        proposal.write(
-            OLD, NODE, ASPECTS[aspect], body, principal="user:alice", request_id=f"create-{aspect}"
-        )
+        proposal.write(OLD, NODE, ASPECTS[aspect], body, principal="user:alice", request_id=f"create-{aspect}")
 
 
 def set_version(controller: MemoryController, version: str, domain: str = OLD) -> None:
@@ -128,25 +124,16 @@ def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context(
     assert after is not None
 
     assert after.body() == before.body()
-    assert (after.stamp, after.request_id, after.principal) == (
-        before.stamp,
-        before.request_id,
-        before.principal,
-    )
+    assert (after.stamp, after.request_id, after.principal) == (before.stamp, before.request_id, before.principal)
     assert after.context == ()
     assert after.term == fleet.root.state.authority.get_term(NEW)
     moved_from = after.event().moved_from
     assert moved_from.domain == OLD
-    assert (moved_from.dot.controller, moved_from.dot.sequence) == (
-        before.origin.controller,
-        before.sequence,
-    )
+    assert (moved_from.dot.controller, moved_from.dot.sequence) == (before.origin.controller, before.sequence)
 
 
 @pytest.mark.parametrize("was_ahead", [True, False], ids=["clock was ahead", "clock is behind"])
-def test_copy_made_after_a_backward_clock_jump_is_capped_like_its_original(
-    was_ahead: bool,
-) -> None:
+def test_copy_made_after_a_backward_clock_jump_is_capped_like_its_original(was_ahead: bool) -> None:
     fleet, hour_ms = Fleet(), 3_600_000
     root = fleet.root
     root.now_ms += 2 * hour_ms
@@ -285,11 +272,7 @@ def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
 def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
     fleet = RegionalFleet()
     fleet.move()
-    fleet.old.submit(
-        lambda p: p.write(
-            OLD, NODE, EXISTENCE, facts_pb2.Existence(exists=False), principal="user:bob"
-        )
-    )
+    fleet.old.submit(lambda p: p.write(OLD, NODE, EXISTENCE, facts_pb2.Existence(exists=False), principal="user:bob"))
     fleet.root.receive_from(fleet.old)
 
     fleet.root.submit(lambda p: copy_late_writes(p, NODE))
@@ -341,9 +324,7 @@ def test_move_known_only_to_the_new_domain_is_completed_with_later_writes() -> N
 
 def place(controller: MemoryController, target: str, epoch: int, chain_id: str = "") -> None:
     """Overwrites the old domain's placement."""
-    claim = facts_pb2.Placement(
-        domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW
-    )
+    claim = facts_pb2.Placement(domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW)
     controller.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:alice"))
 
 
@@ -429,9 +410,7 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
     root.now_ms += 60_000  # The zone's writes appear to predate the move.
     fleet.move()
     [departure] = (run for run in root.commits[-1].runs if run.stream.domain == OLD)
-    fleet.old.submit(
-        lambda p: p.write(OLD, NODE, ACTUAL_STATE, node_pb2.ActualState(), principal="")
-    )
+    fleet.old.submit(lambda p: p.write(OLD, NODE, ACTUAL_STATE, node_pb2.ActualState(), principal=""))
     if is_reconfigured:
         set_version(fleet.old, "forged")
     root.set_back(backup)
@@ -451,9 +430,7 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
 def claim_future(thief: MemoryController, cited: MemoryController, domain: str) -> None:
     context = (Dot(cited.identity.origin, 10**9),)
     body = node_pb2.DesiredState(components=app("forged"))
-    thief.submit(
-        lambda p: p.write(domain, NODE, DESIRED_STATE, body, principal="", context=context)
-    )
+    thief.submit(lambda p: p.write(domain, NODE, DESIRED_STATE, body, principal="", context=context))
     cited.receive_from(thief)
 
 

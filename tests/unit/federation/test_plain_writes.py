@@ -71,22 +71,17 @@ DRAFTS = st.builds(
 
 #: Who does what: writes in one commit, receives from the other, or begins a new term if it is the root.
 STEPS = st.tuples(
-    st.integers(0, 1),
-    st.lists(DRAFTS, min_size=1, max_size=20) | st.sampled_from(["receive", "receive", "term"]),
+    st.integers(0, 1), st.lists(DRAFTS, min_size=1, max_size=20) | st.sampled_from(["receive", "receive", "term"])
 )
 
 
 class DecoderOfSingleEvents(EventDecoder):
-    def decode_run(
-        self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
-    ) -> list[Write | None]:
+    def decode_run(self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]) -> list[Write | None]:
         return [self.decode(stream, n, raw) for n, raw in enumerate(events, run.first_sequence)]
 
 
 class StateWithoutPlainWrites(FederationState):
-    def _merge_fast_path(
-        self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
-    ) -> Iterator[Write]:
+    def _merge_fast_path(self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit) -> Iterator[Write]:
         return iter(writes)
 
 

@@ -30,9 +30,7 @@ NODE = "nodes/n1"
 class Fleet:
     """A root, and two zones below it that are masters-of-record of themselves."""
 
-    def __init__(
-        self, strategy: domain_pb2.ConflictStrategy = domain_pb2.CONFLICT_STRATEGY_UNSPECIFIED
-    ) -> None:
+    def __init__(self, strategy: domain_pb2.ConflictStrategy = domain_pb2.CONFLICT_STRATEGY_UNSPECIFIED) -> None:
         self.root = root_controller()
         self.zone = controller_below(self.root, "edge-a1-control", ZONE)
         self.other = controller_below(self.root, "edge-a2-control", OTHER)
@@ -55,9 +53,7 @@ class Fleet:
         """Has the root move the authority over the zone's domain."""
 
         def decide(proposal: Proposal) -> None:
-            record = plan_transfer(
-                self.root.state, self.root.name, ZONE, to.name, force=True, reason="a test"
-            )
+            record = plan_transfer(self.root.state, self.root.name, ZONE, to.name, force=True, reason="a test")
             proposal.write(*authority_key(ZONE), record, principal="user:test")
 
         self.root.submit(decide)
@@ -69,9 +65,7 @@ def fleet() -> Fleet:
 
 
 @pytest.mark.parametrize("later", ["zone", "root"])
-def test_masters_value_wins_after_a_partition_regardless_of_write_order(
-    fleet: Fleet, later: str
-) -> None:
+def test_masters_value_wins_after_a_partition_regardless_of_write_order(fleet: Fleet, later: str) -> None:
     fleet.zone.now_ms += 60_000 if later == "zone" else 0
     fleet.root.now_ms += 60_000 if later == "root" else 0
     fleet.zone.write_policy(ZONE, "the master's")
@@ -83,9 +77,7 @@ def test_masters_value_wins_after_a_partition_regardless_of_write_order(
     assert list(fleet.root.state.conflicts.open_keys) == [POLICY]
 
 
-def test_autonomous_write_wins_if_the_master_wrote_nothing(
-    fleet: Fleet,
-) -> None:
+def test_autonomous_write_wins_if_the_master_wrote_nothing(fleet: Fleet) -> None:
     fleet.zone.write_policy(ZONE, "before")
     fleet.sync()
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
@@ -94,9 +86,7 @@ def test_autonomous_write_wins_if_the_master_wrote_nothing(
     assert not fleet.root.state.conflicts.open_keys
 
 
-def test_old_master_beats_autonomous_writes_and_new_master_beats_both(
-    fleet: Fleet,
-) -> None:
+def test_old_master_beats_autonomous_writes_and_new_master_beats_both(fleet: Fleet) -> None:
     fleet.zone.write_policy(ZONE, "the old master's")
     fleet.root.now_ms += 60_000
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
@@ -147,12 +137,7 @@ def set_version(place: MemoryController, domain: str, version: str, **claims: An
     """Sets the target version of a node."""
     place.submit(
         lambda p: p.write(
-            domain,
-            NODE,
-            DESIRED_STATE,
-            node_pb2.DesiredState(components=app(version)),
-            principal="user:test",
-            **claims,
+            domain, NODE, DESIRED_STATE, node_pb2.DesiredState(components=app(version)), principal="user:test", **claims
         )
     )
 
@@ -205,9 +190,7 @@ def test_winner_is_unchanged_by_a_move(with_node: Fleet, transferred: bool) -> N
         assert len(place.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
 
 
-def test_late_write_to_a_moved_node_loses_to_its_new_master(
-    with_node: Fleet,
-) -> None:
+def test_late_write_to_a_moved_node_loses_to_its_new_master(with_node: Fleet) -> None:
     fleet = with_node
     move(fleet)
     fleet.other.receive_from(fleet.root)

@@ -32,20 +32,13 @@ def region(root: MemoryController) -> MemoryController:
 
 def proposal_of(controller: MemoryController, parent_ms: int | None = None) -> Proposal:
     return Proposal(
-        controller.state,
-        controller.identity,
-        controller.clock,
-        controller.signer,
-        controller.now_ms,
-        parent_ms,
+        controller.state, controller.identity, controller.clock, controller.signer, controller.now_ms, parent_ms
     )
 
 
 def put(proposal: Proposal, key: Key, body: object, request_id: str = "") -> Dot:
     digest = P1_DIGEST if request_id else b""
-    return proposal.write(
-        *key, body, principal="user:a", request_id=request_id, request_digest=digest
-    ).dot
+    return proposal.write(*key, body, principal="user:a", request_id=request_id, request_digest=digest).dot
 
 
 def policy(version: str = "v1") -> policy_pb2.PolicySpec:
@@ -73,11 +66,7 @@ def test_write_context_covers_current_values_and_earlier_drafts(region: MemoryCo
 def test_streams_in_one_commit_are_numbered_independently(region: MemoryController) -> None:
     proposal = proposal_of(region)
     node = Key("region-a", "nodes/n1", NODE_SPEC)
-    dots = [
-        put(proposal, POLICY, policy()),
-        put(proposal, node, node_pb2.NodeSpec()),
-        put(proposal, POLICY, policy()),
-    ]
+    dots = [put(proposal, POLICY, policy()), put(proposal, node, node_pb2.NodeSpec()), put(proposal, POLICY, policy())]
     assert [dot.sequence for dot in dots] == [1, 1, 2]
 
 
@@ -98,9 +87,7 @@ def test_event_carries_term_principal_request_and_report(region: MemoryControlle
     assert (event.report_source, event.report_sequence, event.unconfirmed) == ("agent-1", 7, True)
 
 
-def test_write_lists_the_siblings_that_it_resolves(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_write_lists_the_siblings_that_it_resolves(root: MemoryController, region: MemoryController) -> None:
     one = root.write_policy("region-a", "v1")
     other = region.write_policy("region-a", "v2")
     region.receive_from(root)
@@ -109,9 +96,7 @@ def test_write_lists_the_siblings_that_it_resolves(
     assert region.state.siblings(POLICY) == (write,)
 
 
-def test_moved_event_keeps_its_timestamp_and_is_concurrent_with_unobserved_values(
-    region: MemoryController,
-) -> None:
+def test_moved_event_keeps_its_timestamp_and_is_concurrent_with_unobserved_values(region: MemoryController) -> None:
     first = region.write_policy("region-a", "v1", stamp=5, context=EMPTY_CONTEXT)
     second = region.write_policy("region-a", "v2", stamp=6, context=EMPTY_CONTEXT)
     assert (first.stamp, second.stamp) == (5, 6)
@@ -147,9 +132,7 @@ def test_request_is_recognized_within_and_after_its_commit(region: MemoryControl
 # Reverting.
 
 
-def test_reverting_drops_every_draft_since_the_mark_in_every_stream(
-    region: MemoryController,
-) -> None:
+def test_reverting_drops_every_draft_since_the_mark_in_every_stream(region: MemoryController) -> None:
     node = Key("region-a", "nodes/n1", NODE_SPEC)
     proposal = proposal_of(region)
     start = proposal.mark()
@@ -170,9 +153,7 @@ def test_reverting_drops_every_draft_since_the_mark_in_every_stream(
     assert put(proposal, node, node_pb2.NodeSpec()).sequence == 1
 
 
-def test_reverting_a_later_draft_of_a_request_does_not_forget_the_request(
-    region: MemoryController,
-) -> None:
+def test_reverting_a_later_draft_of_a_request_does_not_forget_the_request(region: MemoryController) -> None:
     proposal = proposal_of(region)
     put(proposal, POLICY, policy(), "r1")
     mark = proposal.mark()
@@ -181,9 +162,7 @@ def test_reverting_a_later_draft_of_a_request_does_not_forget_the_request(
     assert proposal.earlier_request("user:a", "r1") == P1_DIGEST
 
 
-def test_drafts_left_after_reverting_form_a_valid_commit(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_drafts_left_after_reverting_form_a_valid_commit(root: MemoryController, region: MemoryController) -> None:
     def decide(proposal: Proposal) -> None:
         put(proposal, POLICY, policy("v1"))
         mark = proposal.mark()
@@ -198,9 +177,7 @@ def test_drafts_left_after_reverting_form_a_valid_commit(
     assert (winner.body().version, winner.sequence) == ("v2", 2)
 
 
-def test_reverting_also_drops_received_and_rejected_runs(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_reverting_also_drops_received_and_rejected_runs(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     good = last_run(region)
     bad = event_pb2.Run()
@@ -239,9 +216,7 @@ def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryContr
     assert len(proposal.build(bytes(16), "r1", 1).data) <= proposal.size
 
 
-def test_proposal_is_full_after_many_small_received_runs(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_proposal_is_full_after_many_small_received_runs(root: MemoryController, region: MemoryController) -> None:
     proposal = proposal_of(root)
     for _ in range(FULL_RUNS):
         assert not proposal.is_full
@@ -251,9 +226,7 @@ def test_proposal_is_full_after_many_small_received_runs(
     assert proposal.size < FULL_BYTES
 
 
-def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(
-    region: MemoryController,
-) -> None:
+def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(region: MemoryController) -> None:
     proposal = proposal_of(region)
     for number in range(50):
         put(proposal, Key(f"domain-{number}", "policies/p1", aspects.POLICY), policy(""))
@@ -261,9 +234,7 @@ def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(
     assert len(built.data) <= proposal.size + 100
 
 
-def test_local_runs_are_split_to_fit_peer_limits(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_local_runs_are_split_to_fit_peer_limits(root: MemoryController, region: MemoryController) -> None:
     region.submit(lambda p: [put(p, POLICY, policy("x" * 90_000)) for _ in range(7)])
     runs = list(region.commits[-1].runs)
     assert [len(run.events) for run in runs] == [2, 2, 2, 1]
@@ -276,9 +247,7 @@ def test_local_runs_are_split_to_fit_peer_limits(
 # Clocks.
 
 
-def test_clock_follows_plausible_timestamps(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_clock_follows_plausible_timestamps(root: MemoryController, region: MemoryController) -> None:
     region.now_ms += MAX_AHEAD_MS
     seen = region.write_policy("region-a", "v1")
     root.receive_from(region)
@@ -286,9 +255,7 @@ def test_clock_follows_plausible_timestamps(
     assert not [key for key, _ in root.state.table.items() if key.aspect == "admission"]
 
 
-def test_upstream_controller_caps_future_timestamps(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_upstream_controller_caps_future_timestamps(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "in time")
     region.now_ms += MAX_AHEAD_MS + 60_000
     region.write_policy("region-a", "ahead")
@@ -357,9 +324,7 @@ def test_write_dated_a_day_ahead_does_not_win_once_the_clock_is_corrected(
             assert state.winner(key) == later
 
 
-def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(
-    region: MemoryController,
-) -> None:
+def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(region: MemoryController) -> None:
     region.now_ms += DAY_MS
     region.write_policy("region-a", "fast")
     region.now_ms -= DAY_MS
@@ -368,9 +333,7 @@ def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(
     assert hlc_to_ms(after.stamp) <= region.now_ms + MAX_AHEAD_MS
 
 
-def test_temporarily_slow_clock_does_not_demote_earlier_writes(
-    region: MemoryController,
-) -> None:
+def test_temporarily_slow_clock_does_not_demote_earlier_writes(region: MemoryController) -> None:
     honest = region.write_policy("region-a", "honest")
     true_ms = region.now_ms
     region.now_ms -= 10 * DAY_MS
@@ -383,9 +346,7 @@ def test_temporarily_slow_clock_does_not_demote_earlier_writes(
     assert region.state.effective_stamp(POLICY, honest) == honest.stamp
 
 
-def test_downstream_controller_does_not_cap_future_timestamps(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_downstream_controller_does_not_cap_future_timestamps(root: MemoryController, region: MemoryController) -> None:
     root.now_ms += 60_000
     root.write_policy(ROOT, "ahead")
     region.receive_from(root)

@@ -28,13 +28,7 @@ def region(root: MemoryController) -> MemoryController:
 
 
 def proposal_of(controller: MemoryController) -> Proposal:
-    return Proposal(
-        controller.state,
-        controller.identity,
-        controller.clock,
-        controller.signer,
-        controller.now_ms,
-    )
+    return Proposal(controller.state, controller.identity, controller.clock, controller.signer, controller.now_ms)
 
 
 def last_run(controller: MemoryController) -> event_pb2.Run:
@@ -67,9 +61,7 @@ def test_run_is_accepted_once(root: MemoryController, region: MemoryController) 
     assert root.submit(lambda p: p.receive("x", last_run(region))) is Receipt.DUPLICATE
 
 
-def test_runs_of_one_stream_may_share_a_commit(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_runs_of_one_stream_may_share_a_commit(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     first = last_run(region)
     region.write_policy("region-a", "v2")
@@ -81,18 +73,13 @@ def test_runs_of_one_stream_may_share_a_commit(
     assert winner.body().version == "v2"
 
 
-def test_already_stored_part_of_a_run_is_skipped(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_already_stored_part_of_a_run_is_skipped(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     first = last_run(region)
     region.write_policy("region-a", "v2")
     second = last_run(region)
     joined = event_pb2.Run(
-        stream=first.stream,
-        first_sequence=1,
-        events=[*first.events, *second.events],
-        seal=second.seal,
+        stream=first.stream, first_sequence=1, events=[*first.events, *second.events], seal=second.seal
     )
     root.receive("x", first)
     root.receive("x", joined)
@@ -118,9 +105,7 @@ def refusal(controller: MemoryController, run: event_pb2.Run) -> str:
     return refused.reason
 
 
-def test_run_that_contradicts_its_chain_is_not_accepted(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     changed = event_pb2.Run()
     changed.CopyFrom(last_run(region))
@@ -131,9 +116,7 @@ def test_run_that_contradicts_its_chain_is_not_accepted(
     assert refusal(root, changed) == "CHAIN_MISMATCH"
 
 
-def test_run_with_an_invalid_seal_is_quarantined(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_with_an_invalid_seal_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(last_run(region))
@@ -141,9 +124,7 @@ def test_run_with_an_invalid_seal_is_quarantined(
     assert refusal(root, forged) == "SEAL_INVALID"
 
 
-def test_run_with_a_malformed_event_is_quarantined(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_with_a_malformed_event_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
     run = sealed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
     assert refusal(root, run) == "UNDECODABLE"
@@ -178,13 +159,7 @@ def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_know
 
 
 @pytest.mark.parametrize(
-    "broken",
-    [
-        {"events": []},
-        {"first_sequence": 0},
-        {"first_sequence": 2},
-        {"events": [b"x" * (MAX_RUN_BYTES + 1)]},
-    ],
+    "broken", [{"events": []}, {"first_sequence": 0}, {"first_sequence": 2}, {"events": [b"x" * (MAX_RUN_BYTES + 1)]}]
 )
 def test_malformed_run_is_an_error(region: MemoryController, broken: dict[str, object]) -> None:
     region.write_policy("region-a", "v1")

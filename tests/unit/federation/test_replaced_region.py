@@ -92,9 +92,7 @@ def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zon
 
 
 @pytest.mark.parametrize("truncated_writer", ["root", "region"])
-def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_free(
-    truncated_writer: str,
-) -> None:
+def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_free(truncated_writer: str) -> None:
     tree = Tree()
     stolen, zone, domain = tree.region, tree.zone, tree.region.identity.domain
     writer = tree.root if truncated_writer == "root" else stolen

@@ -22,9 +22,7 @@ def test_request_is_cached_with_its_first_write() -> None:
     requests = IdempotencyCache()
     note(requests, "r1", 1)
     note(requests, "r1", 2)
-    assert requests.get((USER, "r1")) == RequestOutcome(
-        "nodes/n1", "node_spec", STREAM, 1, 11, DIGEST
-    )
+    assert requests.get((USER, "r1")) == RequestOutcome("nodes/n1", "node_spec", STREAM, 1, 11, DIGEST)
     assert (USER, "r1") in requests
     assert len(requests) == 1
 
@@ -57,12 +55,8 @@ def test_request_identity_ignores_field_order() -> None:
     request = updating(etag="e1")
     parts = (
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(etag="e1")),
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(spec=node_pb2.NodeSpec(labels={"rack": "7"}))
-        ),
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(spec=node_pb2.NodeSpec(labels={"site": "lisbon"}))
-        ),
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(spec=node_pb2.NodeSpec(labels={"rack": "7"}))),
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(spec=node_pb2.NodeSpec(labels={"site": "lisbon"}))),
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1")),
     )
     turned = b"".join(part.SerializeToString() for part in parts)

@@ -27,22 +27,12 @@ from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import MemoryController, controller_below
 from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import (
-    ZONE,
-    Tree,
-    facts,
-    runs_of,
-    stream_of,
-    taken,
-    version,
-)
+from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, taken, version
 
 # What a seal voids.
 
 
-def test_revocation_invalidates_later_events_and_restores_earlier_values(
-    tree: Tree,
-) -> None:
+def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: Tree) -> None:
     tree.zone.write_policy(ZONE, "honest")
     tree.region.receive_from(tree.zone)
     at = tree.region.state.streams[stream_of(tree.zone)]
@@ -66,9 +56,7 @@ def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> N
     assert version(tree.region.state) == ""
 
 
-def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(
-    tree: Tree,
-) -> None:
+def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(tree: Tree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
@@ -215,14 +203,10 @@ def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> No
         ("region", "region-a-control", "region-a", "SELF_GRANT"),
     ],
 )
-def test_revocation_from_downstream_is_rejected(
-    tree: Tree, by: str, whose: str, domain: str, reason: str
-) -> None:
+def test_revocation_from_downstream_is_rejected(tree: Tree, by: str, whose: str, domain: str, reason: str) -> None:
     writer: MemoryController = getattr(tree, by)
     sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
-    writer.submit(
-        lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x")
-    )
+    writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x"))
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
     assert held.quarantine_reason == reason
@@ -232,9 +216,7 @@ def test_revocation_from_downstream_is_rejected(
 # The next incarnation.
 
 
-def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
-    tree: Tree,
-) -> None:
+def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tree: Tree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name, {})
@@ -256,13 +238,9 @@ def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
 
     assert version(tree.region.state) == version(tree.root.state) == "healed"
     stream = StreamId(
-        ZONE,
-        tree.zone.identity.origin._replace(incarnation=f"{tree.zone.identity.incarnation}-2"),
-        Lane.STATE,
+        ZONE, tree.zone.identity.origin._replace(incarnation=f"{tree.zone.identity.incarnation}-2"), Lane.STATE
     )
-    standing = tree.region.state.keys.check_entitlement(
-        stream, ZONE, 1, stolen.key_id, tree.region.state.authority
-    )
+    standing = tree.region.state.keys.check_entitlement(stream, ZONE, 1, stolen.key_id, tree.region.state.authority)
     assert standing == "KEY_NOT_VALID"
 
 
@@ -272,9 +250,7 @@ def write_in_ungranted_generation(thief: MemoryController) -> None:
         thief.write_policy(ZONE, "evil")
 
 
-def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
-    tree: Tree,
-) -> None:
+def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: Tree) -> None:
     """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
     thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
@@ -308,9 +284,7 @@ def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tre
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
-    tree: Tree, is_restored: bool
-) -> None:
+def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: Tree, is_restored: bool) -> None:
     if is_restored:
         tree.zone.go_on_after("1")
     tree.zone.change_key(tree.region)
@@ -320,17 +294,12 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
     assert has_unrecorded_restore(tree.zone.state, tree.zone.identity) == is_restored
 
 
-def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(
-    tree: Tree,
-) -> None:
+def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: Tree) -> None:
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
     region.go_on_after("1")
     sealed = region.expel(tree.zone.name)
     region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, tree.root.name))
-    assert (
-        region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name)
-        == sealed.incarnation
-    )
+    assert region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name) == sealed.incarnation
 
 
 # Any order.
@@ -353,9 +322,7 @@ def history(chance: random.Random) -> Tree:
     for _ in range(chance.randrange(2, 12)):
         action = chance.randrange(7)
         if action == 0:
-            owner, parent = chance.choice(
-                [(root, None), (region, root), (zone, region), (branch, zone)]
-            )
+            owner, parent = chance.choice([(root, None), (region, root), (zone, region), (branch, zone)])
             owner.change_key(parent)
         elif action == 1:
             sync()

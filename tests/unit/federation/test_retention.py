@@ -38,9 +38,7 @@ def report(controller: MemoryController, version: str, node: str = "n1") -> Writ
     controller.now_ms += DAY_MS
     state = node_pb2.ActualState(components=running_app(version))
     domain = controller.identity.domain
-    return controller.submit(
-        lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, state, principal="node:n1")
-    )
+    return controller.submit(lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, state, principal="node:n1"))
 
 
 def keep_days(controller: MemoryController, days: int) -> int:
@@ -59,10 +57,7 @@ def keep_days(controller: MemoryController, days: int) -> int:
 def versions_in(controller: MemoryController) -> list[str]:
     """Returns the reported versions that are still in the log."""
     events = [
-        event_pb2.Event.FromString(raw)
-        for commit in controller.commits
-        for run in commit.runs
-        for raw in run.events
+        event_pb2.Event.FromString(raw) for commit in controller.commits for run in commit.runs for raw in run.events
     ]
     return [app_state(e.actual_state).version for e in events if e.HasField("actual_state")]
 
@@ -84,9 +79,7 @@ def test_values_current_since_the_cutoff_are_retained(region: MemoryController) 
     assert versions_in(region) == ["v5", "v6", "v7", "v8"]
 
 
-def test_each_stream_keeps_its_last_write_to_a_key(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_each_stream_keeps_its_last_write_to_a_key(root: MemoryController, region: MemoryController) -> None:
     body = node_pb2.ActualState(components=running_app("from the root"))
     root.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="node:n1"))
     region.receive_from(root)
@@ -129,9 +122,7 @@ def test_pruned_log_can_be_pruned_again(region: MemoryController) -> None:
     assert view(region.replayed()) == view(region.state)
 
 
-def test_peer_offline_beyond_retention_gets_current_values(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_peer_offline_beyond_retention_gets_current_values(root: MemoryController, region: MemoryController) -> None:
     connected(region, root)
     for number in range(9):
         report(region, f"v{number}", node=f"n{number % 2}")
@@ -180,9 +171,7 @@ def test_a_restored_parent_recovers_pruned_history_from_a_child(
     assert view(root.state) == before
 
 
-def test_the_remaining_events_of_a_pruned_run_are_verified(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_the_remaining_events_of_a_pruned_run_are_verified(root: MemoryController, region: MemoryController) -> None:
     pruned, kept = report(root, "v1").raw, report(root, "v2").raw
     [last] = root.commits[-1].runs
 
@@ -215,8 +204,7 @@ def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
     [run] = region.commits[-1].runs
     run.events[0] = PRUNED_EVENT
     positions = {
-        each: (progress.received, progress.chain_hash)
-        for each, progress in region.state.own_streams().items()
+        each: (progress.received, progress.chain_hash) for each, progress in region.state.own_streams().items()
     }
     root.expel(region.name, positions)
 
@@ -248,10 +236,7 @@ def test_forks_are_detected_among_pruned_events(
 
 @pytest.mark.parametrize("is_inside", [False, True], ids=["after the run", "inside the run"])
 def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
-    root: MemoryController,
-    region: MemoryController,
-    is_inside: bool,
-    monkeypatch: pytest.MonkeyPatch,
+    root: MemoryController, region: MemoryController, is_inside: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("federation.sync.bundle_forks.MAX_FORK_BYTES", 1)
     connected(region, root)
@@ -263,12 +248,7 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
     local_commits = list(region.commits)
     region.set_back(end)
     report(region, "at the root")
-    runs = [
-        run
-        for commit in region.commits
-        for run in commit.runs
-        if stream_from_message(run.stream) == stream
-    ]
+    runs = [run for commit in region.commits for run in commit.runs if stream_from_message(run.stream) == stream]
     root.receive_from(region)
     region.commits = local_commits
     region.set_back(len(local_commits))
@@ -292,9 +272,7 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
     assert region.state.chain_hash(stream) == root.state.chain_hash(stream)
 
 
-def test_a_truncation_splits_runs_that_were_joined_meanwhile(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_a_truncation_splits_runs_that_were_joined_meanwhile(root: MemoryController, region: MemoryController) -> None:
     for number in range(5):
         report(region, f"v{number}")
     stream = reports_of(region)
@@ -412,9 +390,7 @@ def test_a_recovered_value_does_not_follow_a_node_out_of_its_writers_subtree(
     late = report(region, "late")
     root.receive_from(region)
     root.expel(region.name)
-    request = event_pb2.PrunedValueRequest(
-        subject=late.subject, aspect=late.aspect, wanted=[dot_to_message(late.dot)]
-    )
+    request = event_pb2.PrunedValueRequest(subject=late.subject, aspect=late.aspect, wanted=[dot_to_message(late.dot)])
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
     root.submit(lambda p: p.write(*key, request, principal=""))
 
@@ -430,11 +406,7 @@ def test_a_compromised_controller_cannot_have_its_writes_copied(
     request = event_pb2.PrunedValueRequest(
         subject=forged.subject, aspect=forged.aspect, wanted=[dot_to_message(forged.dot)]
     )
-    region.submit(
-        lambda p: p.write(
-            "region-a", "pruned-values/x", PRUNED_VALUE_REQUEST, request, principal="x"
-        )
-    )
+    region.submit(lambda p: p.write("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST, request, principal="x"))
     root.receive_from(region)
 
     assert recover_pruned_values(root) == 0
@@ -450,9 +422,7 @@ def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
     for each in (root, region):
         each.go_on_after("1")
     wanted = [dot_to_message(value.dot), dot_to_message(Dot(region.identity.origin, 1_000))]
-    request = event_pb2.PrunedValueRequest(
-        subject=value.subject, aspect=value.aspect, wanted=wanted
-    )
+    request = event_pb2.PrunedValueRequest(subject=value.subject, aspect=value.aspect, wanted=wanted)
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
     region.submit(lambda p: p.write(*key, request, principal="x"))
     root.receive_from(region)

@@ -52,9 +52,7 @@ def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -
     found = above.comparison
     assert below.comparison is None
     assert found is not None
-    tree.root.submit(
-        lambda p: truncate(p, found.local_truncations, tree.region.name, found.adopted_offset)
-    )
+    tree.root.submit(lambda p: truncate(p, found.local_truncations, tree.region.name, found.adopted_offset))
 
     assert not above.session.scope.state.validity.invalidations_to_preload().contradicted
     assert all(side.session.is_in_sync for side in connected(tree.region, tree.root))
@@ -68,23 +66,12 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
     stream, named = stream_of(tree.zone), bytes(32)
     tree.root.expel(tree.zone.name, {stream: (2, named)})
     first, second = runs_of(tree.zone)
-    run = event_pb2.Run(
-        stream=first.stream,
-        first_sequence=1,
-        events=[*first.events, *second.events],
-        seal=second.seal,
-    )
+    run = event_pb2.Run(stream=first.stream, first_sequence=1, events=[*first.events, *second.events], seal=second.seal)
     if hides_events:
         run.events[1] = PRUNED_EVENT
         run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
 
-    search = compare(
-        tree.root.state,
-        "1",
-        tree.region.name,
-        [PeerPosition(stream, 2, named)],
-        peer_is_parent=False,
-    )
+    search = compare(tree.root.state, "1", tree.region.name, [PeerPosition(stream, 2, named)], peer_is_parent=False)
     read_on(search, tree.root.read)
     read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
 
@@ -97,14 +84,7 @@ def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: 
     root, region = tree.root, tree.region
     region.expel(tree.zone.name)
     root.receive(region.name, region.commits[-1].runs[0])
-    scope = LinkScope(
-        root.state,
-        root.identity.domain,
-        root.name,
-        PeerRole.CHILD,
-        region.name,
-        region.identity.domain,
-    )
+    scope = LinkScope(root.state, root.identity.domain, root.name, PeerRole.CHILD, region.name, region.identity.domain)
     detector = BundleForkDetector(scope, root.identity.incarnation)
 
     read_on(detector.start(stream_positions(region.state, scope.is_accepted), ()), root.read)
@@ -149,9 +129,7 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
 
 
 @pytest.mark.parametrize("has_seen_genuine", [False, True])
-def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(
-    has_seen_genuine: bool,
-) -> None:
+def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_seen_genuine: bool) -> None:
     tree = Tree()
     root, region, zone = tree.root, tree.region, tree.zone
     region.go_on_after(region.identity.incarnation)

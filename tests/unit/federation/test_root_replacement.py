@@ -26,13 +26,7 @@ from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootSuccession
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    read_on,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
 
 
 def copy_disk(root: MemoryController) -> MemoryController:
@@ -51,12 +45,7 @@ def replace_keys(
     root.signer = Ed25519Signer.generate()
     previous = [*(write.body() for write in root.state.siblings(get_genesis_key(ROOT))), *recorded]
     genesis = create_later_genesis(
-        root_key or root.root_signer,
-        root.signer.public_key,
-        previous,
-        root.now_ms,
-        chain,
-        revokes_former_keys=True,
+        root_key or root.root_signer, root.signer.public_key, previous, root.now_ms, chain, revokes_former_keys=True
     )
     root.start_incarnation(genesis.key.first_incarnation)
     while is_genesis_pending(root.state, genesis):
@@ -110,9 +99,7 @@ def test_second_replacement_from_one_backup_undoes_what_the_first_one_revoked() 
     incarnation = get_preceding_incarnation(first.key.first_incarnation)
     everything = StreamSealed(controller=root.name, domain=ROOT, incarnation=incarnation)
     thief.write_policy("zone", "forged")
-    thief.submit(
-        lambda p: p.write(ROOT, "controllers/x", STREAM_SEALED, everything, principal="user:x")
-    )
+    thief.submit(lambda p: p.write(ROOT, "controllers/x", STREAM_SEALED, everything, principal="user:x"))
     zone.receive_from(thief)
 
     root.now_ms -= 3_600_000
@@ -172,9 +159,7 @@ def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
     [(run, _)] = build_sealed_runs(stolen_key, stream, chain_start(stream), [write], b"")
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 
-    search = compare(
-        root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False
-    )
+    search = compare(root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
     assert isinstance(read_on(search, root.read, ForkFound(seals=[run.seal])), FindFork)
     result = read_on(search, root.read, ForkFound(streams=[{"sequence": 0}]))

@@ -29,13 +29,7 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    genesis_of,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
 from tests.federation_store import MemoryStore
 
 VERIFIER = Ed25519Verifier()
@@ -46,18 +40,14 @@ OTHER_GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
 GLOBAL = StreamId(ROOT, Origin("global-control", "1"), Lane.CONTROL)
 
 
-def chain_of(
-    *roots: Ed25519Signer, genesis: facts_pb2.Genesis = GENESIS
-) -> list[signing_key_pb2.RootSuccession]:
+def chain_of(*roots: Ed25519Signer, genesis: facts_pb2.Genesis = GENESIS) -> list[signing_key_pb2.RootSuccession]:
     chain: list[signing_key_pb2.RootSuccession] = []
     for old, new in pairwise(roots):
         chain.append(sign_succession(chain, genesis_hash(genesis), old, new))
     return chain
 
 
-def changed(
-    succession: signing_key_pb2.RootSuccession, **fields: object
-) -> signing_key_pb2.RootSuccession:
+def changed(succession: signing_key_pb2.RootSuccession, **fields: object) -> signing_key_pb2.RootSuccession:
     """A copy with other fields and the same signatures."""
     copy = signing_key_pb2.RootSuccession()
     copy.CopyFrom(succession)
@@ -89,14 +79,7 @@ def test_old_and_new_root_must_each_sign_with_their_own_tag() -> None:
     assert refusal([changed(good, acceptance=b"")]) is RejectionReason.SIGNATURE_INVALID
     swapped = changed(good, endorsement=good.acceptance, acceptance=good.endorsement)
     assert refusal([swapped]) is RejectionReason.SIGNATURE_INVALID
-    said = b"".join(
-        (
-            (1).to_bytes(4, "big"),
-            good.old_public_key,
-            good.new_public_key,
-            good.genesis_hash,
-        )
-    )
+    said = b"".join(((1).to_bytes(4, "big"), good.old_public_key, good.new_public_key, good.genesis_hash))
     check_chain(VERIFIER, [changed(good, endorsement=R0.sign(ENDORSEMENT_TAG + said))])
     of_the_other_part = changed(good, endorsement=R0.sign(ACCEPTANCE_TAG + said))
     assert refusal([of_the_other_part]) is RejectionReason.SIGNATURE_INVALID
@@ -107,13 +90,8 @@ def test_old_and_new_root_must_each_sign_with_their_own_tag() -> None:
 def test_succession_requires_possession_of_the_new_root_key() -> None:
     [good] = chain_of(R0, R1)
     [by_thief] = chain_of(R0, R2)
-    assert (
-        refusal([changed(by_thief, new_public_key=R1.public_key)])
-        is RejectionReason.SIGNATURE_INVALID
-    )
-    assert (
-        refusal([changed(good, new_public_key=R2.public_key)]) is RejectionReason.SIGNATURE_INVALID
-    )
+    assert refusal([changed(by_thief, new_public_key=R1.public_key)]) is RejectionReason.SIGNATURE_INVALID
+    assert refusal([changed(good, new_public_key=R2.public_key)]) is RejectionReason.SIGNATURE_INVALID
 
 
 def test_invalid_key_hash_or_number_is_malformed() -> None:
@@ -186,12 +164,7 @@ def test_bit_flip_never_yields_a_different_valid_succession() -> None:
 
 
 def statement(succession: signing_key_pb2.RootSuccession) -> tuple[int, bytes, bytes, bytes]:
-    return (
-        succession.number,
-        succession.old_public_key,
-        succession.new_public_key,
-        succession.genesis_hash,
-    )
+    return (succession.number, succession.old_public_key, succession.new_public_key, succession.genesis_hash)
 
 
 # Which genesis stands.
@@ -203,9 +176,7 @@ def test_every_root_in_a_chain_endorses_only_its_genesis() -> None:
         roots = RootChain(VERIFIER, root.public_key, chain)
         assert roots.is_genesis_valid(GENESIS)
         assert not roots.is_genesis_valid(OTHER_GENESIS), "the old root signed it, and is followed"
-        assert not roots.is_genesis_valid(
-            genesis_of(root, "global-control", Ed25519Signer.generate())
-        )
+        assert not roots.is_genesis_valid(genesis_of(root, "global-control", Ed25519Signer.generate()))
     assert RootChain(VERIFIER, R0.public_key).is_genesis_valid(GENESIS)
     assert not RootChain(VERIFIER, R1.public_key).is_genesis_valid(GENESIS)
 
@@ -278,9 +249,7 @@ def fresh(root: MemoryController) -> FederationState:
     return FederationState(root.name, VERIFIER, root.root_signer.public_key)
 
 
-def successor(
-    root: MemoryController, old: Ed25519Signer, new: Ed25519Signer
-) -> signing_key_pb2.RootSuccession:
+def successor(root: MemoryController, old: Ed25519Signer, new: Ed25519Signer) -> signing_key_pb2.RootSuccession:
     roots = root.state.keys.roots
     return sign_succession(roots.successions, roots.genesis_hash, old, new)
 
@@ -330,9 +299,7 @@ def test_root_controller_continues_under_the_new_root() -> None:
 
 
 @pytest.mark.parametrize("wrong", sorted(set(RejectionReason) - {RejectionReason.FOREIGN}))
-def test_succession_from_a_hostile_root_controller_is_stored_without_effect(
-    wrong: RejectionReason,
-) -> None:
+def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wrong: RejectionReason) -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
     new, rival = Ed25519Signer.generate(), Ed25519Signer.generate()
@@ -343,9 +310,7 @@ def test_succession_from_a_hostile_root_controller_is_stored_without_effect(
         RejectionReason.SIGNATURE_INVALID: changed(good, new_public_key=rival.public_key),
         RejectionReason.OUT_OF_ORDER: sign_succession([good], named, new, rival),
         RejectionReason.FORKED: sign_succession([], named, root.root_signer, rival),
-        RejectionReason.ROOT_RETURNS: sign_succession(
-            [], named, root.root_signer, root.root_signer
-        ),
+        RejectionReason.ROOT_RETURNS: sign_succession([], named, root.root_signer, root.root_signer),
         RejectionReason.OTHER_GENESIS: sign_succession([], NAMED, root.root_signer, new),
         RejectionReason.TOO_MANY: changed(good, number=MAX_SUCCESSIONS + 1),
     }[wrong]
@@ -397,6 +362,4 @@ def test_fingerprint_depends_on_the_configured_chain_but_not_on_learned_successi
     assert plain.fingerprint != RootChain(VERIFIER, R1.public_key, chain).fingerprint
     taught = RootChain(VERIFIER, R0.public_key)
     taught.add(chain[0])
-    assert taught.fingerprint == RootChain(VERIFIER, R0.public_key).fingerprint, (
-        "facts are no grounds"
-    )
+    assert taught.fingerprint == RootChain(VERIFIER, R0.public_key).fingerprint, "facts are no grounds"

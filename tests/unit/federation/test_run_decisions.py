@@ -11,15 +11,7 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 from tests.federation_store import contents
-from tests.unit.federation.sealed_tree import (
-    ZONE,
-    Tree,
-    decide,
-    held_by_old_key,
-    runs_of,
-    stream_of,
-    taken,
-)
+from tests.unit.federation.sealed_tree import ZONE, Tree, decide, held_by_old_key, runs_of, stream_of, taken
 
 DESIRED = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
@@ -65,12 +57,8 @@ def test_late_discard_undoes_applied_events(tree: Tree) -> None:
     assert contents(observer.replayed()) == contents(observer.state)
 
 
-@pytest.mark.parametrize(
-    "changes", [{"chain_hash": b"another"}, {"first_sequence": 2, "last_sequence": 2}]
-)
-def test_decision_about_different_events_has_no_effect(
-    tree: Tree, changes: dict[str, object]
-) -> None:
+@pytest.mark.parametrize("changes", [{"chain_hash": b"another"}, {"first_sequence": 2, "last_sequence": 2}])
+def test_decision_about_different_events_has_no_effect(tree: Tree, changes: dict[str, object]) -> None:
     run = held_by_old_key(tree)
     decide(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT, **changes)
     held = tree.region.state.streams[stream_from_message(run.stream)]
@@ -100,9 +88,7 @@ def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("later", [0, 2])
-def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequence(
-    tree: Tree, later: int
-) -> None:
+def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequence(tree: Tree, later: int) -> None:
     tree.zone.write_policy(ZONE, "v1")
     [run] = runs_of(tree.zone)
     forged = event_pb2.Run()

@@ -28,9 +28,7 @@ def new_run(region: MemoryController, version: str = "v1") -> event_pb2.Run:
     return region.commits[-1].runs[-1]
 
 
-def found(
-    receiver: MemoryController, run: event_pb2.Run, follows: bytes | None = None
-) -> RunVerification:
+def found(receiver: MemoryController, run: event_pb2.Run, follows: bytes | None = None) -> RunVerification:
     stream = stream_from_message(run.stream)
     start = chain_start(stream) if follows is None else follows
     return verify_run(stream, run, start, receiver.state.keys, receiver.state.decoder)
@@ -47,9 +45,7 @@ def changed(run: event_pb2.Run) -> event_pb2.Run:
     return other
 
 
-def test_valid_run_is_verified_and_decoded(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_valid_run_is_verified_and_decoded(root: MemoryController, region: MemoryController) -> None:
     findings = found(root, new_run(region))
     assert findings.is_chain_valid
     assert findings.is_seal_valid
@@ -57,9 +53,7 @@ def test_valid_run_is_verified_and_decoded(
     assert [write.subject for write in findings.writes if write] == ["policies/p1"]
 
 
-def test_run_that_does_not_extend_the_chain_is_not_decoded(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_that_does_not_extend_the_chain_is_not_decoded(root: MemoryController, region: MemoryController) -> None:
     findings = found(root, new_run(region), follows=bytes(32))
     assert not findings.is_chain_valid
     assert findings.writes is None
@@ -89,9 +83,7 @@ def test_malformed_event_is_detected(root: MemoryController, region: MemoryContr
     assert receipt(root, run, findings) is Receipt.QUARANTINED
 
 
-def test_result_for_the_current_chain_is_reused(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_result_for_the_current_chain_is_reused(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     findings = found(root, run)
     proposal = Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms)
@@ -110,23 +102,17 @@ def test_run_can_be_verified_before_its_predecessor_is_committed(
     assert receipt(root, second, early) is Receipt.ACCEPTED
 
 
-def test_result_for_a_different_chain_is_ignored(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_result_for_a_different_chain_is_ignored(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     assert receipt(root, run, found(root, run, follows=bytes(32))) is Receipt.ACCEPTED
 
 
-def test_result_for_a_different_run_is_ignored(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_result_for_a_different_run_is_ignored(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     assert receipt(root, changed(run), found(root, run)) is Receipt.QUARANTINED
 
 
-def test_key_that_arrives_after_verification_is_used(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_key_that_arrives_after_verification_is_used(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     other = MemoryController("region-b-control", "region-b", root.root_signer)
     findings = found(other, run)

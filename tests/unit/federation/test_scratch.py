@@ -20,13 +20,7 @@ def describe(state: FederationState) -> object:
         dict(state.domains_of_subject),
         {kind: list(domains) for kind, domains in state.table.domains_of_kind.items()},
         {
-            stream: (
-                each.received,
-                each.applied,
-                len(each.waiting),
-                len(each.index),
-                state.limit(stream),
-            )
+            stream: (each.received, each.applied, len(each.waiting), len(each.index), state.limit(stream))
             for stream, each in state.streams.items()
         },
         {domain: record.SerializeToString() for domain, record in state.authority.records.items()},

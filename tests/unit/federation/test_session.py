@@ -19,9 +19,7 @@ from tests.unit.federation.session_wire import connected, exchange, opened, vers
 
 def audit(controller: MemoryController, domain: str) -> None:
     controller.submit(
-        lambda p: p.write(
-            domain, f"audit/{controller.name}", AUDIT, audit_pb2.AuditRecord(), principal="user:a"
-        )
+        lambda p: p.write(domain, f"audit/{controller.name}", AUDIT, audit_pb2.AuditRecord(), principal="user:a")
     )
 
 
@@ -78,9 +76,7 @@ def test_opening_frames_are_sent_in_order(root: MemoryController, region: Memory
         assert side.kinds_sent()[:3] == ["hello", "have_digests", "have_positions"]
 
 
-def test_new_commits_are_streamed_in_both_directions(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_new_commits_are_streamed_in_both_directions(root: MemoryController, region: MemoryController) -> None:
     below, above = connected(region, root)
     region.write_policy("region-a", "up")
     below.wake()
@@ -116,9 +112,7 @@ def test_new_session_resends_nothing(root: MemoryController, region: MemoryContr
     assert below.session.is_in_sync
 
 
-def test_domains_in_sync_exchange_only_digests(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_domains_in_sync_exchange_only_digests(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     connected(region, root)
     write_node(root, ROOT)
@@ -127,9 +121,7 @@ def test_domains_in_sync_exchange_only_digests(
     assert {p.stream.domain for p in positions.positions} == {ROOT}
 
 
-def test_session_resumes_after_an_interruption(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_session_resumes_after_an_interruption(root: MemoryController, region: MemoryController) -> None:
     connected(region, root)
     for number in range(30):
         write_node(region, "region-a", size=60_000)
@@ -148,9 +140,7 @@ def test_session_resumes_after_an_interruption(
     below, above = connected(region, root)
 
     first = min(
-        run.first_sequence
-        for run in below.runs_sent()
-        if run.seal.sequence > reached and len(run.events[0]) > 50_000
+        run.first_sequence for run in below.runs_sent() if run.seal.sequence > reached and len(run.events[0]) > 50_000
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
@@ -172,9 +162,7 @@ def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) 
 # What flows where.
 
 
-def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(
-    root: MemoryController,
-) -> None:
+def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "not for region-a")
@@ -188,9 +176,7 @@ def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(
 
     assert versions(region, ROOT) == {"for all"}
     assert versions(region, "region-b") == set()
-    assert {s.lane for s in region.state.streams if s.origin.controller == root.name} == {
-        Lane.CONTROL
-    }
+    assert {s.lane for s in region.state.streams if s.origin.controller == root.name} == {Lane.CONTROL}
     audits = {(s.domain, s.origin.controller) for s in root.state.streams if s.lane is Lane.AUDIT}
     assert audits == {(ROOT, root.name), ("region-a", root.name), ("region-a", region.name)}
 
@@ -227,9 +213,7 @@ def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryC
     assert above.closed is None
 
 
-def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(
-    root: MemoryController,
-) -> None:
+def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     region.write_policy("global", "intruding")

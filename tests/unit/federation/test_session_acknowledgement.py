@@ -38,9 +38,7 @@ def test_sending_is_limited_by_peer_credit(root: MemoryController) -> None:
     assert below.session.is_in_sync
 
 
-def test_peer_that_exceeds_its_credit_is_disconnected(
-    root: MemoryController,
-) -> None:
+def test_peer_that_exceeds_its_credit_is_disconnected(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     above.holds_ingests = True
@@ -85,9 +83,7 @@ def test_events_are_acknowledged_only_once_they_are_durable(root: MemoryControll
     assert below.session.debt(region.now_ms).events == 0
 
 
-def test_events_that_the_peer_already_has_are_acknowledged_at_the_start(
-    root: MemoryController,
-) -> None:
+def test_events_that_the_peer_already_has_are_acknowledged_at_the_start(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
     connected(region, root)
@@ -97,9 +93,7 @@ def test_events_that_the_peer_already_has_are_acknowledged_at_the_start(
     assert below.acknowledged[0].positions[stream] == 1
 
 
-def test_position_beyond_the_last_write_acknowledges_nothing(
-    root: MemoryController,
-) -> None:
+def test_position_beyond_the_last_write_acknowledges_nothing(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
     below, above = opened(region, root)
@@ -116,18 +110,12 @@ def test_position_beyond_the_last_write_acknowledges_nothing(
 
 
 def write_inventory(controller: MemoryController, domain: str, digest: str) -> StreamId:
-    inventory = observation_pb2.Inventory(
-        blobs=[observation_pb2.BlobRef(name="packages", digest=digest)]
-    )
-    controller.submit(
-        lambda p: p.write(domain, "nodes/n1", INVENTORY, inventory, principal="node:n1")
-    )
+    inventory = observation_pb2.Inventory(blobs=[observation_pb2.BlobRef(name="packages", digest=digest)])
+    controller.submit(lambda p: p.write(domain, "nodes/n1", INVENTORY, inventory, principal="node:n1"))
     return StreamId(domain, controller.identity.origin, Lane.TELEMETRY)
 
 
-def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(
-    root: MemoryController,
-) -> None:
+def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root, parent_settings={"stores_blobs": True})
     above.carry_out(above.session.on_blobs_checked(root.now_ms))
@@ -148,9 +136,7 @@ def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(
     assert below.session.is_in_sync
 
 
-def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
-    root: MemoryController,
-) -> None:
+def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     stream = write_inventory(region, "region-a", "first")
     connected(region, root)
@@ -168,9 +154,7 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
     assert below.session.is_in_sync
 
 
-def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(
-    root: MemoryController,
-) -> None:
+def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
@@ -191,8 +175,7 @@ def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None
     _, above = connected(region, root)
     above.sent.clear()
     many = {
-        StreamId("region-a", region.identity.origin._replace(incarnation=str(n)), Lane.STATE): 1
-        for n in range(1, 2502)
+        StreamId("region-a", region.identity.origin._replace(incarnation=str(n)), Lane.STATE): 1 for n in range(1, 2502)
     }
     above.carry_out(above.session.forward_upstream_ack("higher", many, root.now_ms))
     assert [len(frame.ack.streams) for frame in above.sent] == [1000, 1000, 501]

@@ -77,9 +77,7 @@ def test_first_frame_must_be_a_handshake(root: MemoryController, kind: str) -> N
 
 
 @pytest.mark.parametrize("kind", ["hello", "have_digests", "have_positions", "none"])
-def test_opening_frames_are_rejected_later_in_the_session(
-    root: MemoryController, kind: str
-) -> None:
+def test_opening_frames_are_rejected_later_in_the_session(root: MemoryController, kind: str) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     assert_out_of_place(above, kind)

@@ -12,9 +12,7 @@ from tests.federation_fixture import MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, opened, versions
 
 
-def test_session_is_out_of_sync_from_a_commit_until_its_acknowledgement(
-    root: MemoryController,
-) -> None:
+def test_session_is_out_of_sync_from_a_commit_until_its_acknowledgement(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     levels = [below.session.is_in_sync]
@@ -27,9 +25,7 @@ def test_session_is_out_of_sync_from_a_commit_until_its_acknowledgement(
     assert above.session.peer_in_sync
 
 
-def test_peer_that_sends_runs_is_out_of_sync_until_it_reports_otherwise(
-    root: MemoryController,
-) -> None:
+def test_peer_that_sends_runs_is_out_of_sync_until_it_reports_otherwise(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     assert above.session.peer_in_sync
@@ -40,9 +36,7 @@ def test_peer_that_sends_runs_is_out_of_sync_until_it_reports_otherwise(
     assert not above.session.peer_in_sync
 
 
-def test_one_shot_session_closes_once_both_sides_are_in_sync(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_one_shot_session_closes_once_both_sides_are_in_sync(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     below, above = connected(region, root, keep_open=False)
     assert versions(root, "region-a") == {"v1"}
@@ -65,10 +59,7 @@ def test_heartbeat_is_sent_when_idle_and_measures_clock_skew(root: MemoryControl
     assert below.kinds_sent() == ["heartbeat"]
     exchange(below, above)
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, root.now_ms) == region.now_ms
-    assert (
-        above.session.heartbeats.peer_clock_ms(root.now_ms + 7, root.now_ms + 7)
-        == region.now_ms + 7
-    )
+    assert above.session.heartbeats.peer_clock_ms(root.now_ms + 7, root.now_ms + 7) == region.now_ms + 7
 
 
 def test_backward_jump_of_the_peer_clock_is_detected_immediately(root: MemoryController) -> None:

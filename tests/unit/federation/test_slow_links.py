@@ -30,9 +30,7 @@ def write_noise(writer: MemoryController, commits: int, events: int, event_bytes
 
     def write(commit: int, proposal: Proposal) -> None:
         for event in range(events):
-            spec = node_pb2.NodeSpec(
-                display_name=base64.b64encode(chance.randbytes(event_bytes)).decode()
-            )
+            spec = node_pb2.NodeSpec(display_name=base64.b64encode(chance.randbytes(event_bytes)).decode())
             proposal.write(domain, f"nodes/n{commit}-{event}", NODE_SPEC, spec, principal="user:a")
 
     for commit in range(commits):
@@ -111,9 +109,7 @@ def test_session_survives_a_bandwidth_drop(
     assert line.sessions == 1
 
 
-def test_timeout_grows_if_the_round_trip_exceeds_it(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_timeout_grows_if_the_round_trip_exceeds_it(root: MemoryController, region: MemoryController) -> None:
     region.write_policy(DOMAIN, "v1")
     line = SlowLine(region, root, 256, 24_000)
     line.run_until(lambda: versions(root, DOMAIN) == {"v1"}, 400)
@@ -150,9 +146,7 @@ def test_clock_skew_is_distinguished_from_latency(
             assert abs(skew_ms) >= abs(true_ms) - path[1] - 5000
 
 
-def test_child_on_a_slow_link_releases_its_replay_slot(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_child_on_a_slow_link_releases_its_replay_slot(root: MemoryController, region: MemoryController) -> None:
     class Places:
         is_taken = False
 
@@ -188,9 +182,7 @@ def test_large_driver_frame_arrives_and_small_frames_overtake_it(
     assert (line.above.passed, line.sessions) == (frames[::-1], 1)
 
 
-def test_peer_knows_that_a_backlog_is_in_transit(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_peer_knows_that_a_backlog_is_in_transit(root: MemoryController, region: MemoryController) -> None:
     last = write_noise(region, 100, 1, 2000)
     line = SlowLine(region, root, *THIN)
     heartbeats = line.above.session.heartbeats

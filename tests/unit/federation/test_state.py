@@ -17,13 +17,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.federation_fixture import (
-    ROOT,
-    START_MS,
-    MemoryController,
-    controller_below,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -71,9 +65,7 @@ def facts(state: FederationState) -> object:
 # The log.
 
 
-def test_replaying_the_log_reproduces_the_state(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_replaying_the_log_reproduces_the_state(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1", request_id="r1")
     root.write_policy("region-a", "v2", unconfirmed=True)
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -144,9 +136,7 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     assert winner.body().version == "v1"
 
 
-def test_table_is_independent_of_record_order(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_table_is_independent_of_record_order(root: MemoryController, region: MemoryController) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     zone.write_policy("edge-a1", "v2")
@@ -162,9 +152,7 @@ def test_table_is_independent_of_record_order(
     assert tables[0] == tables[1] == tables[2]
 
 
-def test_pending_run_with_several_grants_is_applied_once(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_pending_run_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     declaration = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
@@ -181,18 +169,14 @@ def test_pending_run_with_several_grants_is_applied_once(
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
 
-def test_run_stops_at_a_blocked_event_and_resumes_from_there(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryController, region: MemoryController) -> None:
     """One run under an unknown term: the first policy is applied, and the authority record blocks the second."""
 
     def renew(master: MemoryController, domain: str) -> None:
         record = authority_pb2.AuthorityRecord()
         record.CopyFrom(master.state.authority.records[domain])
         record.term = 2
-        master.submit(
-            lambda p: p.write(domain, f"domains/{domain}", AUTHORITY, record, principal="x")
-        )
+        master.submit(lambda p: p.write(domain, f"domains/{domain}", AUTHORITY, record, principal="x"))
 
     def get_version() -> str:
         return str(POLICY._replace(domain="edge-a1").require(observer.state).version)
@@ -219,10 +203,7 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(
     held = observer.state.streams[stream]
     assert (held.received - held.applied, held.waiting_reason) == (2, "TERM_UNKNOWN")
     assert get_version() == "v1"
-    assert (
-        find_missing_transfer(observer.state, stream)
-        == observer.state.authority.records["region-a"]
-    )
+    assert find_missing_transfer(observer.state, stream) == observer.state.authority.records["region-a"]
 
     observer.receive_from(root)
 
@@ -231,9 +212,7 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(
     assert facts(observer.replayed()) == facts(observer.state)
 
 
-def test_quarantining_a_stream_does_not_affect_others(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_quarantining_a_stream_does_not_affect_others(root: MemoryController, region: MemoryController) -> None:
     region.write_policy(ROOT, "forbidden")
     region.write_policy("region-a", "v1")
 
@@ -258,9 +237,7 @@ def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
     assert (bad.received, bad.applied, len(bad.waiting)) == (2, 0, 2)
 
 
-def test_evidence_of_rejected_runs_is_limited(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_evidence_of_rejected_runs_is_limited(root: MemoryController, region: MemoryController) -> None:
     for number in range(MAX_EVIDENCE_PER_STREAM + 3):
         region.write_policy("region-a", f"v{number}")
     for run in runs_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
@@ -284,9 +261,7 @@ def test_request_is_cached_with_its_first_write(region: MemoryController) -> Non
             ("node_spec", node_pb2.NodeSpec(display_name="x")),
             ("desired_state", node_pb2.DesiredState()),
         ):
-            proposal.write(
-                "region-a", "nodes/n1", ASPECTS[aspect], body, principal="user:a", request_id="r1"
-            )
+            proposal.write("region-a", "nodes/n1", ASPECTS[aspect], body, principal="user:a", request_id="r1")
 
     region.submit(decide)
     outcome = region.state.requests.get(("user:a", "r1"))
@@ -300,27 +275,18 @@ def test_request_is_cached_with_its_first_write(region: MemoryController) -> Non
 def test_subjects_are_listed_by_domain_and_kind(region: MemoryController) -> None:
     region.write_policy("region-a", "v1", subject="policies/p2")
     region.write_policy("region-a", "v1")
-    assert list(region.state.iter_subjects("region-a", "policies")) == [
-        "policies/p2",
-        "policies/p1",
-    ]
+    assert list(region.state.iter_subjects("region-a", "policies")) == ["policies/p2", "policies/p1"]
     assert list(region.state.iter_subjects("region-b", "policies")) == []
 
 
 def test_commits_with_control_runs_are_found_by_offset(region: MemoryController) -> None:
     before = list(region.state.control_offsets)
-    region.submit(
-        lambda p: p.write(
-            "region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"
-        )
-    )
+    region.submit(lambda p: p.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"))
     region.write_policy("region-a", "v1")
     assert list(region.state.control_offsets) == [*before, region.commits[-1].offset]
 
 
-def test_timestamp_cap_recomputes_the_winner(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: MemoryController) -> None:
     """Two unconfirmed writers; the clock of one is a day ahead, and its parent says so."""
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
@@ -342,9 +308,7 @@ def test_timestamp_cap_recomputes_the_winner(
         assert region.state.rank(key, write) == zone.state.rank(key, write)
 
 
-def test_only_late_writes_of_a_superseded_master_are_reported(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryController, region: MemoryController) -> None:
     def told(controller: MemoryController) -> list[str]:
         assert controller.last_applied is not None
         return [write.body().version for _, write in controller.last_applied.superseded]

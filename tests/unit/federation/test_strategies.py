@@ -72,9 +72,7 @@ class Fleet:
         for state in (*(each.state for each in branch), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
-            reason = get_recorded_win_reason(
-                build_conflict_values(key, state.siblings(key), state.rank)
-            )
+            reason = get_recorded_win_reason(build_conflict_values(key, state.siblings(key), state.rank))
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
             found.add((winner.body().components["app"].target_version, why))
         [agreed] = found
@@ -101,10 +99,7 @@ def test_the_last_write_wins_in_a_new_domain(fleet: Fleet, order: tuple[int, ...
     ],
 )
 def test_changing_the_strategy_does_not_affect_existing_winners(
-    fleet: Fleet,
-    first: domain_pb2.ConflictStrategy,
-    then: domain_pb2.ConflictStrategy,
-    outcome: tuple[str, str],
+    fleet: Fleet, first: domain_pb2.ConflictStrategy, then: domain_pb2.ConflictStrategy, outcome: tuple[str, str]
 ) -> None:
     fleet.zone.set_strategy(ZONE, first)
     fleet.sync()
@@ -114,12 +109,8 @@ def test_changing_the_strategy_does_not_affect_existing_winners(
     assert fleet.outcome() == outcome
 
 
-@pytest.mark.parametrize(
-    ("knows_master_wins", "why"), [("zone", "MASTER_WINS"), ("region", "OTHER_RANKS_LAST")]
-)
-def test_master_wins_unless_both_writers_used_last_write_wins(
-    fleet: Fleet, knows_master_wins: str, why: str
-) -> None:
+@pytest.mark.parametrize(("knows_master_wins", "why"), [("zone", "MASTER_WINS"), ("region", "OTHER_RANKS_LAST")])
+def test_master_wins_unless_both_writers_used_last_write_wins(fleet: Fleet, knows_master_wins: str, why: str) -> None:
     getattr(fleet, knows_master_wins).set_strategy(ZONE, MASTER_WINS)
     fleet.write(fleet.zone, fleet.region)
     assert fleet.outcome() == ("zone", why)
@@ -131,32 +122,24 @@ def test_a_later_term_wins_against_a_later_write(fleet: Fleet) -> None:
     assert fleet.outcome() == ("region", "LATER_TERM")
 
 
-def test_upstream_transfer_does_not_rank_the_masters_value_above_a_later_write(
-    fleet: Fleet,
-) -> None:
+def test_upstream_transfer_does_not_rank_the_masters_value_above_a_later_write(fleet: Fleet) -> None:
     fleet.write(fleet.zone, fleet.region)
     assert fleet.outcome() == ("region", "LATER_WRITE")
     fleet.transfer(REGION)
     assert fleet.outcome() == ("region", "LATER_WRITE")
 
 
-def test_a_master_that_a_deposed_parent_appointed_does_not_win_by_writing_later(
-    fleet: Fleet,
-) -> None:
+def test_a_master_that_a_deposed_parent_appointed_does_not_win_by_writing_later(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.region
     fleet.transfer(ZONE)
     fleet.transfer(REGION)
-    stays = plan_transfer(
-        root.state, root.name, ZONE, fleet.zone.name, force=True, reason="it stays"
-    )
+    stays = plan_transfer(root.state, root.name, ZONE, fleet.zone.name, force=True, reason="it stays")
     root.submit(lambda p: p.write(*authority_key(ZONE), stays, principal="user:a"))
     fleet.write(fleet.zone, region)
     assert fleet.outcome() == ("zone", "LATER_TERM")
 
 
-@pytest.mark.parametrize(
-    ("strategy", "winner"), [(LAST_WRITE_WINS, "region"), (MASTER_WINS, "zone")]
-)
+@pytest.mark.parametrize(("strategy", "winner"), [(LAST_WRITE_WINS, "region"), (MASTER_WINS, "zone")])
 def test_winner_is_unchanged_by_a_move_and_an_upstream_transfer(
     fleet: Fleet, strategy: domain_pb2.ConflictStrategy, winner: str
 ) -> None:

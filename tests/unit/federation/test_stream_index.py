@@ -70,8 +70,7 @@ def check_event_queries(index: StreamIndex, runs: list[Run]) -> None:
         assert index.commit_time_ms(sequence) == (remaining[0].time_ms if remaining else None)
         assert not remaining or index.require_offset(sequence) == remaining[0].offset
         assert index.counts_after(sequence) == {
-            kind: sum(run.kinds.get(kind, 0) for run in runs if run.sequence > sequence)
-            for kind in BACKLOG_KINDS
+            kind: sum(run.kinds.get(kind, 0) for run in runs if run.sequence > sequence) for kind in BACKLOG_KINDS
         }
     last_in_commit = {run.offset: run.sequence for run in runs}
     for offset in range(max(last_in_commit, default=0) + 2):
@@ -85,17 +84,13 @@ def check_event_queries(index: StreamIndex, runs: list[Run]) -> None:
 def check_time_queries(index: StreamIndex, runs: list[Run]) -> None:
     for time_ms in range(-1, MAX_TIME_MS + 2):
         leading_count = sum(takewhile(bool, (run.time_ms < time_ms for run in runs)))
-        assert index.last_before(time_ms) == (
-            runs[leading_count - 1].sequence if leading_count else 0
-        )
+        assert index.last_before(time_ms) == (runs[leading_count - 1].sequence if leading_count else 0)
         not_after = [run.sequence for run in runs if run.time_ms <= time_ms]
         assert index.first_after(time_ms) == max(not_after, default=0) + 1
     capped = [min(run.timestamp, ms_to_hlc(run.time_ms + MAX_AHEAD_MS)) for run in runs]
     highest = [max(capped[: number + 1]) for number in range(len(runs))]
     for number, timestamp in enumerate(highest):
-        assert (
-            index.run_timestamp(number) == index.clamp_timestamp(number, timestamp + 1) == timestamp
-        )
+        assert index.run_timestamp(number) == index.clamp_timestamp(number, timestamp + 1) == timestamp
         assert index.clamp_timestamp(number, 0) == max(capped[:number], default=0)
         for probe in (timestamp - 1, timestamp):
             assert index.first_run_after(probe) == sum(value <= probe for value in highest)
@@ -110,10 +105,7 @@ STEPS = st.tuples(
 )
 
 
-@given(
-    st.integers(1, 4),
-    st.integers(0, 25).flatmap(lambda size: st.lists(STEPS, min_size=size, max_size=size)),
-)
+@given(st.integers(1, 4), st.integers(0, 25).flatmap(lambda size: st.lists(STEPS, min_size=size, max_size=size)))
 def test_index_matches_a_list_of_runs(
     runs_per_page: int, steps: list[tuple[dict[str, int], int, int, int, str]]
 ) -> None:
@@ -125,9 +117,7 @@ def test_index_matches_a_list_of_runs(
     ):
         for kinds, offset_step, time_ms, writer_time_ms, action in steps:
             sequence, offset = sequence + sum(kinds.values()), offset + offset_step
-            runs.append(
-                Run(sequence, offset, time_ms, kinds, ms_to_hlc(writer_time_ms + MAX_AHEAD_MS))
-            )
+            runs.append(Run(sequence, offset, time_ms, kinds, ms_to_hlc(writer_time_ms + MAX_AHEAD_MS)))
             stream.add(runs[-1])
             if action == "checkpoint":
                 stream.store.store()

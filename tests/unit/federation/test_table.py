@@ -81,9 +81,7 @@ def test_evicted_subject_is_loaded_once_and_becomes_hot(table: SubjectTable, she
     assert shelf.loads == 1
 
 
-def test_write_to_a_cold_subject_merges_with_stored_values(
-    table: SubjectTable, shelf: Shelf
-) -> None:
+def test_write_to_a_cold_subject_merges_with_stored_values(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1))
     store(table, shelf)
     table.evict(ZONE, NODE)
@@ -121,9 +119,7 @@ def test_evicted_subject_is_reported_as_lost_without_a_store() -> None:
         table.siblings(SPEC)
 
 
-def test_subjects_added_as_cold_are_indexed_like_written_ones(
-    table: SubjectTable, shelf: Shelf
-) -> None:
+def test_subjects_added_as_cold_are_indexed_like_written_ones(table: SubjectTable, shelf: Shelf) -> None:
     table.put_stored([(ZONE, NODE, 0)])
     table.put_stored([(ZONE, NODE, 0)])
     table.put_stored([("region-a", NODE, 0)])
@@ -174,10 +170,7 @@ def test_scan_reads_cold_subjects_once_and_hot_subjects_from_memory() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_page_of_stored_subjects_is_indexed_like_individual_writes(seed: int) -> None:
     choose = random.Random(seed).choice
-    keys = [
-        (choose("abc"), f"{choose(['nodes', 'enrollments'])}/{choose(range(30))}")
-        for _ in range(100)
-    ]
+    keys = [(choose("abc"), f"{choose(['nodes', 'enrollments'])}/{choose(range(30))}") for _ in range(100)]
     written, restored = SubjectTable(), SubjectTable()
     for mark, key in enumerate(keys):
         if written.mark(*key) is None:

@@ -33,9 +33,7 @@ def test_timestamp_is_unchanged_without_a_cap() -> None:
 def test_cap_applies_only_to_its_sequence_range() -> None:
     timestamp_caps = TimestampCaps()
     timestamp_caps.put("edge-a1", cap(2, 3, 500))
-    effective = [
-        timestamp_caps.effective_stamp("edge-a1", Lane.STATE, write(n, 900)) for n in range(1, 5)
-    ]
+    effective = [timestamp_caps.effective_stamp("edge-a1", Lane.STATE, write(n, 900)) for n in range(1, 5)]
     assert effective == [900, 500, 500, 900]
 
 
@@ -60,8 +58,5 @@ def test_effective_timestamp_is_the_minimum_regardless_of_cap_order() -> None:
         timestamp_caps = TimestampCaps()
         for record in (*order, order[0]):
             timestamp_caps.put("edge-a1", record)
-        effective = [
-            timestamp_caps.effective_stamp("edge-a1", Lane.STATE, write(n, 900))
-            for n in (1, 2, 6, 10)
-        ]
+        effective = [timestamp_caps.effective_stamp("edge-a1", Lane.STATE, write(n, 900)) for n in (1, 2, 6, 10)]
         assert effective == [600, 400, 600, 900]

@@ -36,9 +36,7 @@ def settle(controller: MemoryController) -> int:
     due: list[tuple[Key, Message]] = [
         (release_key(release.domain), release) for release in find_pending_releases(state, me)
     ]
-    due += [
-        (authority_key(record.domain), record) for record in find_pending_completions(state, me)
-    ]
+    due += [(authority_key(record.domain), record) for record in find_pending_completions(state, me)]
     for key, body in due:
         controller.submit(partial(_write, key=key, body=body))
     return len(due)

@@ -60,9 +60,7 @@ KINDS = ("runs", "chunk", "have_digests")
 
 
 @given(st.lists(st.tuples(st.sampled_from(KINDS), st.integers(0, 40_000), st.integers(0, 3))))
-def test_frames_of_one_kind_arrive_unchanged_and_in_order(
-    steps: list[tuple[str, int, int]],
-) -> None:
+def test_frames_of_one_kind_arrive_unchanged_and_in_order(steps: list[tuple[str, int, int]]) -> None:
     sender, receiver = pair()
     sent, arrived = [], []
     for seed, (kind, size, packets) in enumerate(steps):
@@ -98,9 +96,7 @@ def test_frame_resumes_even_if_the_earlier_session_completes_it() -> None:
     ids=["too large", "expands too much", "no size", "no frame", "more than declared", "not zstd"],
 )
 def test_invalid_compressed_frame_is_rejected(compressed: bytes) -> None:
-    fragment = sync_pb2.FrameFragment(
-        **Fragmenter(compressed).next_fragment(len(compressed))._asdict()
-    )
+    fragment = sync_pb2.FrameFragment(**Fragmenter(compressed).next_fragment(len(compressed))._asdict())
     with pytest.raises(PeerError):
         pair()[1].unpack(sync_pb2.Packet(fragment=fragment), 0)
 

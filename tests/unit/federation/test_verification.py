@@ -25,13 +25,7 @@ from federation.sync.verification import (
 from souverix.internal.v1.verification_pb2 import StateDigest, StateReport
 from souverix.v1 import data_policy_pb2, domain_pb2
 from tests.divergence import merge_bug
-from tests.federation_fixture import (
-    ROOT,
-    START_MS,
-    MemoryController,
-    controller_below,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
 POLICIES = Section(ROOT, POLICY.lane)
 
@@ -43,9 +37,7 @@ class Side:
         self.controller = own
         self.history = DigestHistory(own.state)
         self.verification = PeerVerification(self.history, lambda: None)
-        self.scope = LinkScope(
-            own.state, own.identity.domain, own.name, role, peer.name, peer.identity.domain
-        )
+        self.scope = LinkScope(own.state, own.identity.domain, own.name, role, peer.name, peer.identity.domain)
         self.link = LinkVerification(self.verification, self.scope, 0)
 
     def write_policy(self, version: str, policy_id: str = "sip") -> None:
@@ -86,9 +78,7 @@ def test_both_sides_get_a_verdict_although_one_is_always_behind(*, has_bug: bool
 
 
 @pytest.mark.parametrize("is_in_sync", [False, True])
-def test_different_positions_are_a_mismatch_only_if_they_outlast_a_sync(
-    *, is_in_sync: bool
-) -> None:
+def test_different_positions_are_a_mismatch_only_if_they_outlast_a_sync(*, is_in_sync: bool) -> None:
     root, zone = connect()
     root.write_policy("v1")
 
@@ -125,19 +115,13 @@ def test_event_types_that_the_peer_does_not_understand_are_ignored() -> None:
 
 def test_restricted_telemetry_and_siblings_are_not_compared() -> None:
     root, zone = connect()
-    spec = domain_pb2.DomainSpec(
-        parent=ROOT, restricted_data=[data_policy_pb2.DATA_KIND_OBSERVATIONS]
-    )
-    root.controller.submit(
-        lambda p: p.write("zone", "domains/zone", DOMAIN_SPEC, spec, principal="user:test")
-    )
+    spec = domain_pb2.DomainSpec(parent=ROOT, restricted_data=[data_policy_pb2.DATA_KIND_OBSERVATIONS])
+    root.controller.submit(lambda p: p.write("zone", "domains/zone", DOMAIN_SPEC, spec, principal="user:test"))
     zone.controller.receive_from(root.controller)
     root.controller.declare("sibling", ROOT)
     lie = StateReport()
     for domain in ("sibling", "zone"):
-        lie.verdicts.add(
-            domain=domain, lane=Lane.TELEMETRY, serial=9, mismatch="MISMATCH_KIND_VALUES"
-        )
+        lie.verdicts.add(domain=domain, lane=Lane.TELEMETRY, serial=9, mismatch="MISMATCH_KIND_VALUES")
 
     root.link.receive(lie, START_MS, is_in_sync=True)
 
@@ -189,9 +173,7 @@ def test_a_match_is_not_renewed_after_the_peer_has_changed(*, has_reconnected: b
 def test_a_false_verdict_with_the_highest_serial_is_corrected() -> None:
     root, zone = connect()
     lie = StateReport()
-    lie.verdicts.add(
-        domain=ROOT, lane=POLICIES.lane, serial=2**64 - 1, mismatch="MISMATCH_KIND_VALUES"
-    )
+    lie.verdicts.add(domain=ROOT, lane=POLICIES.lane, serial=2**64 - 1, mismatch="MISMATCH_KIND_VALUES")
     root.link.receive(lie, START_MS, is_in_sync=True)
     assert root.verification.mismatches
 
@@ -222,9 +204,7 @@ def test_a_listing_with_too_many_streams_is_rejected() -> None:
         list(SectionDiff(root.controller.state, POLICIES, includes_lag=False).compare(page))
 
 
-def test_a_commit_leaves_the_ranking_of_many_keys_to_the_next_round(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_commit_leaves_the_ranking_of_many_keys_to_the_next_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("federation.sync.verification.MAX_RANKED", 0)
     root, zone = connect()
     root.controller.write_policy("zone", "root", unconfirmed=True)

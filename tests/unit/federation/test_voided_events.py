@@ -40,9 +40,7 @@ def send_last_run(sender: MemoryController, receiver: MemoryController) -> Recei
 
 
 def revoke_zone(region: MemoryController, *, is_recovering: bool) -> None:
-    revocation = decide_revocation(
-        region.state, "zone-control", "zone", "stolen", is_recovering=is_recovering
-    )
+    revocation = decide_revocation(region.state, "zone-control", "zone", "stolen", is_recovering=is_recovering)
     key = "zone", "controllers/zone-control", STREAM_SEALED
     region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
 
@@ -75,9 +73,7 @@ def test_all_batches_that_arrive_after_a_revocation_are_reported(tree: Tree) -> 
     assert reported_requests(region) == {"first", "second"}
 
 
-def test_client_writes_outlast_automatic_events_and_a_restart(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_client_writes_outlast_automatic_events_and_a_restart(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("federation.state.dropped_events.MAX_TRACKED_EVENTS", 32)
     _, region, zone = tree
     request_ids = {f"request-{number}" for number in range(30)}
@@ -167,9 +163,7 @@ def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, 
     root, region, _ = tree
     root.write_policy(ROOT, "v1")
     [run] = root.commits[-1].runs
-    scope = LinkScope(
-        region.state, "region", region.name, PeerRole.CHILD, f"{child}-control", child
-    )
+    scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, f"{child}-control", child)
 
     run.seal.key_id = Ed25519Signer.generate().key_id
     assert region.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.KEY_AWAITED

@@ -38,9 +38,7 @@ class Link:
 
     def __init__(self, root: MemoryController, max_deferred_bytes: int = 1 << 20) -> None:
         self.root, self.scope = root, build_scope(root, "a")
-        self.outbox = Outbox(
-            root.state, self.scope.is_sent, 0, max_deferred_bytes, None, self.scope.get_branch
-        )
+        self.outbox = Outbox(root.state, self.scope.is_sent, 0, max_deferred_bytes, None, self.scope.get_branch)
         self.acks = Acknowledgements(root.state, ROOT, self.scope, self.outbox, stores_blobs=False)
         self.delivered: dict[StreamId, int] = {}
         self.read_offsets: list[int] = []
@@ -71,9 +69,7 @@ ACTIONS = ("node", "policy", "sibling burst", "read", "send", "acknowledge", "dr
     st.lists(st.tuples(st.sampled_from(ACTIONS), st.sampled_from(DOMAINS[:-1])), max_size=16),
     st.sampled_from([1, 1 << 20]),
 )
-def test_outbox_sends_the_same_events_as_a_full_scan(
-    steps: list[tuple[str, str]], max_deferred_bytes: int
-) -> None:
+def test_outbox_sends_the_same_events_as_a_full_scan(steps: list[tuple[str, str]], max_deferred_bytes: int) -> None:
     root = build_root()
     link = Link(root, max_deferred_bytes)
     for action, domain in [*steps, ("drain", ROOT)]:
@@ -115,9 +111,7 @@ def test_commits_of_siblings_are_not_read() -> None:
 
 
 @given(st.lists(st.sampled_from(DOMAINS), max_size=6), st.sets(st.sampled_from(list(PARENTS))))
-def test_indexed_streams_and_children_match_a_full_scan(
-    written_domains: list[str], retired_domains: set[str]
-) -> None:
+def test_indexed_streams_and_children_match_a_full_scan(written_domains: list[str], retired_domains: set[str]) -> None:
     root = build_root()
     state = root.state
     for domain in written_domains:
@@ -150,9 +144,7 @@ def query_tree(table: AuthorityTable) -> list[object]:
 
 
 @given(st.permutations([ROOT, *PARENTS]), st.sampled_from(DOMAINS), st.data())
-def test_cached_tree_equals_a_rebuilt_tree(
-    domains: list[str], retired_domain: str, data: st.DataObject
-) -> None:
+def test_cached_tree_equals_a_rebuilt_tree(domains: list[str], retired_domain: str, data: st.DataObject) -> None:
     cached, records = AuthorityTable(), []
     cached.retire(retired_domain)
     for domain in domains:

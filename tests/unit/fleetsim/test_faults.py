@@ -28,10 +28,7 @@ def test_proportions_match_the_scenario(name: str) -> None:
     shares = (
         (scenario.outage_share, sum(bool(t.outage_period_s) for t in profiles)),
         (scenario.slow_share, sum(bool(t.late_s) for t in profiles)),
-        (
-            scenario.unruly_share,
-            sum(t.misbehaviour is not Misbehaviour.NONE for t in profiles),
-        ),
+        (scenario.unruly_share, sum(t.misbehaviour is not Misbehaviour.NONE for t in profiles)),
         (float(scenario.upgrades), sum(t.upgrade_after_s is not None for t in profiles)),
     )
     for share, found in shares:

@@ -18,17 +18,7 @@ def test_simulated_hosts_are_deterministic_and_differ_between_nodes() -> None:
 
 def test_hosts_from_one_image_differ_only_in_boot_measurements() -> None:
     hosts = [SyntheticHost(f"n{number}", 1) for number in range(40)]
-    programs = {
-        register.value
-        for host in hosts
-        for register in host.registers()
-        if register.name == "agent.program"
-    }
-    boots = {
-        register.value
-        for host in hosts
-        for register in host.registers()
-        if register.name == "boot.id"
-    }
+    programs = {register.value for host in hosts for register in host.registers() if register.name == "agent.program"}
+    boots = {register.value for host in hosts for register in host.registers() if register.name == "boot.id"}
     assert 1 < len(programs) <= 4
     assert len(boots) == 40

@@ -27,9 +27,7 @@ class KnownKeys:
         self._signer = signer
         self._verifier = Ed25519Verifier()
 
-    def verify_signature(
-        self, controller: str, key_id: str, message: bytes, signature: bytes
-    ) -> bool | None:
+    def verify_signature(self, controller: str, key_id: str, message: bytes, signature: bytes) -> bool | None:
         if (controller, key_id) != (self._controller, self._signer.key_id):
             return None
         return self._verifier.verify(self._signer.public_key, message, signature)
@@ -40,9 +38,7 @@ class Export:
 
     def __init__(self, directory: Path, commits: int = 5, body_bytes: int = 20) -> None:
         self.directory = directory
-        self.region: MemoryController = controller_below(
-            root_controller(), "region-a-control", "region-a"
-        )
+        self.region: MemoryController = controller_below(root_controller(), "region-a-control", "region-a")
         for i in range(commits):
             self.region.write_policy("region-a", f"{i}-{'x' * body_bytes}")
         self.keys = KnownKeys(self.region.name, self.region.signer)
@@ -64,9 +60,7 @@ class Export:
         manifest.expire_time.FromMilliseconds(START_MS + 1000)
         return manifest
 
-    def written(
-        self, recipient: X25519PrivateKey | None = None, volume_bytes: int | None = None
-    ) -> list[Path]:
+    def written(self, recipient: X25519PrivateKey | None = None, volume_bytes: int | None = None) -> list[Path]:
         public = None if recipient is None else recipient.public_key().public_bytes_raw()
         writer = BundleWriter(self.directory, self.head(), self.region.signer, volume_bytes, public)
         for run in self.runs:
@@ -77,16 +71,12 @@ class Export:
         """Reads all runs of a file. Raises `InvalidBundle`."""
         return list(runs_of(BundleReader(io.BytesIO(data), self.keys), private))
 
-    def signed_again(
-        self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None
-    ) -> bytes:
+    def signed_again(self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None) -> bytes:
         """Returns the file with another manifest, signed by the exporter unless `signer` is given."""
         return with_manifest(data, manifest, signer or self.region.signer)
 
 
-def runs_of(
-    reader: BundleReader, private: X25519PrivateKey | None = None
-) -> Iterator[event_pb2.Run]:
+def runs_of(reader: BundleReader, private: X25519PrivateKey | None = None) -> Iterator[event_pb2.Run]:
     for content in reader.contents(private):
         yield from content.runs
 

@@ -7,9 +7,7 @@ import io
 from contextlib import closing
 
 from souverix.formats.backup.encryption import create_encryptor
-from souverix.formats.backup.layout import (
-    FORMAT_VERSION,
-)
+from souverix.formats.backup.layout import FORMAT_VERSION
 from souverix.formats.backup.reader import BackupReader
 from souverix.formats.backup.writer import BackupWriter
 from souverix.trust.keys import EncryptionKey
@@ -26,9 +24,7 @@ KEY, SECOND_KEY = EncryptionKey.generate(), EncryptionKey.generate()
 
 
 def written(format_version: int = FORMAT_VERSION) -> bytes:
-    manifest = Backup(
-        controller="region-a-control", replica="r1", commits=7, format_version=format_version
-    )
+    manifest = Backup(controller="region-a-control", replica="r1", commits=7, format_version=format_version)
     manifest.create_time.FromJsonString("2027-01-02T03:04:05Z")
     writer = BackupWriter(manifest)
     data = writer.start()

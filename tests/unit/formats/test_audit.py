@@ -33,9 +33,7 @@ ZONE_AUDIT = StreamId(ZONE, Origin("edge-a1-control", "1"), Lane.AUDIT)
 
 
 def note(controller: MemoryController, domain: str, action: str) -> None:
-    record = audit_pb2.AuditRecord(
-        principal="user:alice", action=action, outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED
-    )
+    record = audit_pb2.AuditRecord(principal="user:alice", action=action, outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED)
     controller.submit(lambda p: write_audit(p, record, domain=domain))
 
 
@@ -123,9 +121,7 @@ def test_valid_export_is_verified_from_the_root_key_to_each_event(tree: Tree) ->
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
     assert report.first_failure is None
     assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
-    audits = {
-        e.stream.domain: e.verified_events for e in report.streams if e.stream.lane is Lane.AUDIT
-    }
+    audits = {e.stream.domain: e.verified_events for e in report.streams if e.stream.lane is Lane.AUDIT}
     assert audits == {"global": 4, REGION: 4, ZONE: 4}
     assert sum(read) == 12
     assert report.uncovered == []
@@ -148,13 +144,10 @@ def test_entries_remain_verifiable_after_key_change(tree: Tree) -> None:
     assert stream_in(report, ZONE_AUDIT).verified_events == 5
 
 
-def test_only_entries_written_after_a_stream_was_sealed_are_invalid(
-    tree: Tree,
-) -> None:
+def test_only_entries_written_after_a_stream_was_sealed_are_invalid(tree: Tree) -> None:
     state = tree.region.state
     until_now = {
-        stream: last_valid_position(state.streams[stream])
-        for stream in streams_in_subtree(state, tree.zone.name, ZONE)
+        stream: last_valid_position(state.streams[stream]) for stream in streams_in_subtree(state, tree.zone.name, ZONE)
     }
     note(tree.zone, ZONE, "too late")
     tree.settle()
@@ -205,9 +198,7 @@ def test_chain_not_signed_by_the_root_is_rejected(tree: Tree) -> None:
         assert tree.refusal(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
     of_the_thief = sign_succession([], named, thief, Ed25519Signer.generate())
     for key in (tree.root_key, new.public_key):
-        assert (
-            tree.refusal(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
-        )
+        assert tree.refusal(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
@@ -238,10 +229,7 @@ def test_every_bit_flip_is_detected(tree: Tree) -> None:
 def test_truncation_and_appended_data_are_detected(tree: Tree) -> None:
     data = tree.export()
     for size in range(0, len(data), max(1, len(data) // 50)):
-        assert tree.refusal(data[:size]) in (
-            BundleErrorReason.TRUNCATED,
-            BundleErrorReason.NOT_A_BUNDLE,
-        ), size
+        assert tree.refusal(data[:size]) in (BundleErrorReason.TRUNCATED, BundleErrorReason.NOT_A_BUNDLE), size
     assert tree.refusal(data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
@@ -252,9 +240,7 @@ def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
     less = tree.export(runs)
     said = manifest_of(less).SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said,
-        key_id=tree.root.signer.key_id,
-        signature=stranger.signer.sign(encode_for_signing(said)),
+        manifest=said, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(said))
     ).SerializeToString()
     data = header(len(signed)) + signed + segments_of(less)
     assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
@@ -287,11 +273,7 @@ def changed_event(raw: bytes) -> bytes:
 def forged_entry(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     """The zone's first entry names another, sealed by the exporter under the zone's key id."""
     first = next(run for run in runs if is_of(run, ZONE_AUDIT))
-    other = event_pb2.Run(
-        stream=first.stream,
-        first_sequence=1,
-        events=[changed_event(first.events[0])],
-    )
+    other = event_pb2.Run(stream=first.stream, first_sequence=1, events=[changed_event(first.events[0])])
     forged = resealed(other, tree.root.signer)
     forged.seal.key_id = tree.zone.signer.key_id
     return [run for run in runs if not is_of(run, ZONE_AUDIT)] + [forged]
@@ -300,8 +282,7 @@ def forged_entry(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
 def entry_by_a_key_of_its_own(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     first = next(run for run in runs if is_of(run, ZONE_AUDIT))
     forged = resealed(
-        event_pb2.Run(stream=first.stream, first_sequence=1, events=first.events),
-        Ed25519Signer.generate(),
+        event_pb2.Run(stream=first.stream, first_sequence=1, events=first.events), Ed25519Signer.generate()
     )
     return [run for run in runs if not is_of(run, ZONE_AUDIT)] + [forged]
 
@@ -340,10 +321,7 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     ],
 )
 def test_compromised_exporter_can_withhold_but_not_forge_entries(
-    tree: Tree,
-    forge: Callable[[Tree, list[event_pb2.Run]], list[event_pb2.Run]],
-    status: ProofStatus,
-    reason: str,
+    tree: Tree, forge: Callable[[Tree, list[event_pb2.Run]], list[event_pb2.Run]], status: ProofStatus, reason: str
 ) -> None:
     report = tree.verified(tree.export(forge(tree, tree.runs())))
     found = stream_in(report, ZONE_AUDIT)
@@ -367,9 +345,7 @@ def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> b
     segment.sha256 = hashlib.sha256(stored).digest()
     said = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said,
-        key_id=tree.root.signer.key_id,
-        signature=tree.root.signer.sign(encode_for_signing(said)),
+        manifest=said, key_id=tree.root.signer.key_id, signature=tree.root.signer.sign(encode_for_signing(said))
     ).SerializeToString()
     return header(len(signed)) + signed + stored
 
@@ -394,11 +370,7 @@ def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
     """By its own good key, for a stream out of its reach."""
     stream = StreamId(REGION, Origin("edge-a1-control", "1"), Lane.AUDIT)
     raw: Any = next(run for run in tree.runs() if is_of(run, ZONE_AUDIT)).events[0]
-    run = event_pb2.Run(
-        stream=stream_to_message(stream),
-        first_sequence=1,
-        events=[raw],
-    )
+    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=[raw])
     forged = resealed(run, tree.zone.signer)
     report = tree.verified(tree.export([*tree.runs(), forged]))
     found = stream_in(report, stream)

@@ -15,32 +15,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.formats.backup.encryption import MAGIC, create_encryptor, decrypt_file
-from souverix.formats.backup.keys import (
-    format_identity,
-    format_key_file,
-    format_recipient,
-    parse_recipient,
-    read_key,
-)
-from souverix.formats.backup.layout import (
-    CHUNK_BYTES,
-    FORMAT_VERSION,
-    BackupEncrypted,
-    InvalidBackup,
-    file_name,
-)
+from souverix.formats.backup.keys import format_identity, format_key_file, format_recipient, parse_recipient, read_key
+from souverix.formats.backup.layout import CHUNK_BYTES, FORMAT_VERSION, BackupEncrypted, InvalidBackup, file_name
 from souverix.formats.backup.reader import BackupReader
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import EncryptionKey
-from tests.unit.formats.sample_backups import (
-    ENCRYPTED,
-    KEY,
-    MEMBERS,
-    PLAIN,
-    SECOND_KEY,
-    read,
-    written,
-)
+from tests.unit.formats.sample_backups import ENCRYPTED, KEY, MEMBERS, PLAIN, SECOND_KEY, read, written
 
 
 def test_backup_round_trips() -> None:
@@ -69,9 +49,7 @@ def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
 
 
 @given(st.binary(min_size=32, max_size=32))
-def test_keys_use_the_age_format(
-    raw: bytes,
-) -> None:
+def test_keys_use_the_age_format(raw: bytes) -> None:
     key = EncryptionKey.from_private_bytes(raw)
     public = key.public_key().public_bytes_raw()
     recipient = str(pyrage.x25519.Identity.from_str(format_identity(key)).to_public())

@@ -15,9 +15,7 @@ from tests.images import DOCKER_TYPES, Blobs
 
 
 def two_platforms(blobs: Blobs) -> str:
-    return blobs.index(
-        blobs.manifest("amd64", b"base", b"app", b"base"), blobs.manifest("arm64", b"other")
-    )
+    return blobs.index(blobs.manifest("amd64", b"base", b"app", b"base"), blobs.manifest("arm64", b"other"))
 
 
 def test_one_platform_is_read_without_the_blobs_of_another() -> None:

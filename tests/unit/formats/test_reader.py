@@ -14,14 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import MAX_SUCCESSIONS, sign_succession
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
-from souverix.formats.bundle.layout import (
-    HEADER_BYTES,
-    MAGIC,
-    MAX_CONTENT_BYTES,
-    MAX_MANIFEST_BYTES,
-    VERSION,
-    header,
-)
+from souverix.formats.bundle.layout import HEADER_BYTES, MAGIC, MAX_CONTENT_BYTES, MAX_MANIFEST_BYTES, VERSION, header
 from souverix.internal.v1 import bundle_pb2
 from tests.unit.formats.bundle_files import Export, manifest_of, segments_of
 
@@ -41,17 +34,13 @@ def data(export: Export) -> bytes:
     return volume.read_bytes()
 
 
-def reason_of(
-    export: Export, data: bytes, private: X25519PrivateKey | None = None
-) -> BundleErrorReason:
+def reason_of(export: Export, data: bytes, private: X25519PrivateKey | None = None) -> BundleErrorReason:
     with pytest.raises(InvalidBundle) as refused:
         export.read(data, private)
     return refused.value.reason
 
 
-def with_content(
-    export: Export, data: bytes, change: Callable[[bundle_pb2.Content], None]
-) -> bytes:
+def with_content(export: Export, data: bytes, change: Callable[[bundle_pb2.Content], None]) -> bytes:
     """The file with another content of its only segment, correctly hashed and signed: a hostile exporter's."""
     manifest = manifest_of(data)
     [segment] = manifest.segments
@@ -87,9 +76,7 @@ def test_file_truncated_at_any_offset_is_rejected(export: Export, data: bytes) -
         assert reason_of(export, data[:size]) is BundleErrorReason.TRUNCATED, size
 
 
-def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(
-    export: Export, data: bytes
-) -> None:
+def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     roots = [Ed25519Signer.generate() for _ in range(3)]
     chain = [sign_succession([], bytes(32), roots[0], roots[1])]
@@ -118,9 +105,7 @@ def test_unknown_signing_key_is_rejected(export: Export, data: bytes) -> None:
     assert reason_of(export, forged) is BundleErrorReason.KEY_UNKNOWN
 
 
-def test_manifest_that_impersonates_another_exporter_is_rejected(
-    export: Export, data: bytes
-) -> None:
+def test_manifest_that_impersonates_another_exporter_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.exporter = "global-control"
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.KEY_UNKNOWN
@@ -139,26 +124,17 @@ def test_segment_from_another_file_is_rejected(export: Export, data: bytes) -> N
     path.unlink()
     [other] = export.written()
     mixed = data[: len(data) - len(segments_of(data))] + segments_of(other.read_bytes())
-    assert reason_of(export, mixed) in (
-        BundleErrorReason.HASH_MISMATCH,
-        BundleErrorReason.TRUNCATED,
-    )
+    assert reason_of(export, mixed) in (BundleErrorReason.HASH_MISMATCH, BundleErrorReason.TRUNCATED)
 
 
-@pytest.mark.parametrize(
-    ("volume", "volumes"), [(0, 1), (2, 1), (1, 0), (1, 10_001)], ids=lambda n: str(n)
-)
-def test_invalid_volume_numbers_are_rejected(
-    export: Export, data: bytes, volume: int, volumes: int
-) -> None:
+@pytest.mark.parametrize(("volume", "volumes"), [(0, 1), (2, 1), (1, 0), (1, 10_001)], ids=lambda n: str(n))
+def test_invalid_volume_numbers_are_rejected(export: Export, data: bytes, volume: int, volumes: int) -> None:
     manifest = manifest_of(data)
     manifest.volume, manifest.volumes = volume, volumes
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MALFORMED
 
 
-def test_segment_with_an_oversized_declared_length_is_not_decompressed(
-    export: Export, data: bytes
-) -> None:
+def test_segment_with_an_oversized_declared_length_is_not_decompressed(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.segments[0].content_size = MAX_CONTENT_BYTES + 1
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.TOO_LARGE
@@ -187,19 +163,13 @@ def test_duplicate_or_reversed_range_is_rejected(export: Export, data: bytes) ->
 def test_runs_outside_the_declared_ranges_are_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     del manifest.ranges[0]
-    assert (
-        reason_of(export, export.signed_again(data, manifest))
-        is BundleErrorReason.MANIFEST_MISMATCH
-    )
+    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_incomplete_range_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].last_sequence += 1
-    assert (
-        reason_of(export, export.signed_again(data, manifest))
-        is BundleErrorReason.MANIFEST_MISMATCH
-    )
+    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_head_mismatch_is_rejected(export: Export, data: bytes) -> None:
@@ -220,9 +190,7 @@ def test_run_omitted_by_the_exporter_is_detected(export: Export, data: bytes) ->
     def change(content: bundle_pb2.Content) -> None:
         del content.runs[-2]
 
-    assert (
-        reason_of(export, with_content(export, data, change)) is BundleErrorReason.MANIFEST_MISMATCH
-    )
+    assert reason_of(export, with_content(export, data, change)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_payloads_that_do_not_match_the_manifest_are_rejected(export: Export, data: bytes) -> None:

@@ -9,12 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
-from federation.rules.root_succession import (
-    MAX_SUCCESSIONS,
-    genesis_hash,
-    root_keys_in_chain,
-    sign_succession,
-)
+from federation.rules.root_succession import MAX_SUCCESSIONS, genesis_hash, root_keys_in_chain, sign_succession
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
@@ -56,9 +51,7 @@ def test_the_longest_chain_fits_its_file() -> None:
 
 def test_only_the_latest_root_can_sign_a_successor() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
-    with pytest.raises(
-        InvalidRootFile, match=r"not the latest root in the chain \(" + raw(SECOND).hex()
-    ):
+    with pytest.raises(InvalidRootFile, match=r"not the latest root in the chain \(" + raw(SECOND).hex()):
         extend_chain(once.successions, GENESIS, FIRST, THIRD)
     with pytest.raises(InvalidRootFile, match="did not sign"):
         extend_chain([], GENESIS, SECOND, THIRD)
@@ -68,31 +61,19 @@ def test_only_the_latest_root_can_sign_a_successor() -> None:
 
 def test_genesis_must_match_the_chain() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
-    another = create_genesis(
-        Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
-    )
-    with pytest.raises(
-        InvalidRootFile, match="the genesis record belongs to another root or federation"
-    ):
+    another = create_genesis(Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global")
+    with pytest.raises(InvalidRootFile, match="the genesis record belongs to another root or federation"):
         extend_chain(once.successions, another, SECOND, THIRD)
 
 
-@pytest.mark.parametrize(
-    "data", [b"", b"\xff", b"no chain", GENESIS.SerializeToString(), bytes(MAX_CHAIN_BYTES + 1)]
-)
+@pytest.mark.parametrize("data", [b"", b"\xff", b"no chain", GENESIS.SerializeToString(), bytes(MAX_CHAIN_BYTES + 1)])
 def test_invalid_chain_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidRootFile):
         read_chain(data)
 
 
 @pytest.mark.parametrize(
-    "data",
-    [
-        b"\xff",
-        b"",
-        facts_pb2.Genesis(domain="global").SerializeToString(),
-        bytes(MAX_GENESIS_BYTES + 1),
-    ],
+    "data", [b"\xff", b"", facts_pb2.Genesis(domain="global").SerializeToString(), bytes(MAX_GENESIS_BYTES + 1)]
 )
 def test_invalid_genesis_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidRootFile):

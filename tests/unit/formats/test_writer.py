@@ -44,15 +44,11 @@ def test_volumes_respect_the_size_limit_and_together_contain_all_data(tmp_path: 
         # What cannot be compressed: each run weighs what it holds.
         noise = "".join(chr(33 + (i * i * 7 + i * number * 31 + i // 7) % 90) for i in range(300))
         export.region.write_policy("region-a", noise)
-    writer = BundleWriter(
-        tmp_path, export.head(), export.region.signer, volume_bytes=MIN_VOLUME_BYTES
-    )
+    writer = BundleWriter(tmp_path, export.head(), export.region.signer, volume_bytes=MIN_VOLUME_BYTES)
     for run in export.runs:
         writer.put_run(run)
     for number in range(12):
-        block = b"".join(
-            (number * 1_000_003 + i * i * i).to_bytes(8, "big") for i in range(125_000)
-        )
+        block = b"".join((number * 1_000_003 + i * i * i).to_bytes(8, "big") for i in range(125_000))
         writer.put_blob(sync_pb2.Chunk(digest=f"sha256:{number}", data=block))
     volumes = writer.finish()
     assert len(volumes) > 1

@@ -40,9 +40,7 @@ def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> No
     assert ACCEPTED not in refused
 
 
-def test_skipped_signature_check_is_detected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_skipped_signature_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.features.supply.verdict.is_envelope_signed_by", lambda *_: True)
     with KINDS["envelope"].target(tmp_path) as target, pytest.raises(Harmed, match="for genuine"):
         attack("envelope", target, SEED, 100)
@@ -53,16 +51,8 @@ def test_skipped_signature_check_is_detected(
     [
         # A node is shown live that did not prove itself, or whose backlog is not what it recorded.
         ("link", "tests.hostile.links.Ed25519Verifier.verify", lambda *_: True),
-        (
-            "link",
-            "controller.nodelink.staging.StagedBacklog.verify_final_signature",
-            lambda *_: None,
-        ),
-        (
-            "deposit",
-            "controller.nodelink.staging.StagedBacklog.verify_custody_signature",
-            lambda *_: None,
-        ),
+        ("link", "controller.nodelink.staging.StagedBacklog.verify_final_signature", lambda *_: None),
+        ("deposit", "controller.nodelink.staging.StagedBacklog.verify_custody_signature", lambda *_: None),
         ("token", "jwt.api_jws.PyJWS._verify_signature", lambda *_, **__: None),
         ("token", "souverix.trust.tokens._check_validity_period", lambda *_: NOW),
         ("enrollment", "controller.fleet.enrollment.tokens.check_active", lambda *_: None),
@@ -70,11 +60,7 @@ def test_skipped_signature_check_is_detected(
     ],
 )
 def test_omitted_check_is_detected(
-    kind: str,
-    unchecked: str,
-    instead: Callable[..., Any],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    kind: str, unchecked: str, instead: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with KINDS[kind].target(tmp_path) as target:
         monkeypatch.setattr(unchecked, instead)
@@ -114,12 +100,7 @@ class Leaking:
 
 
 @pytest.mark.parametrize(
-    ("harm", "said"),
-    [
-        ("crash", "KeyError"),
-        ("effect", "had an effect"),
-        ("deaf", "a genuine one is refused"),
-    ],
+    ("harm", "said"), [("crash", "KeyError"), ("effect", "had an effect"), ("deaf", "a genuine one is refused")]
 )
 def test_every_kind_of_harm_is_detected(harm: str, said: str) -> None:
     with pytest.raises(Harmed, match=said):

@@ -18,13 +18,7 @@ def test_no_frame_with_altered_content_is_accepted() -> None:
         verdicts[case.kind, verdict] += 1
     assert sum(verdicts.values()) == CASES
     # Each check has had its say, or the mutations are none.
-    for reason in (
-        "CHAIN_BROKEN",
-        "SEQUENCE_BROKEN",
-        "SIGNATURE_INVALID",
-        "UNDECODABLE",
-        "CHUNK_MISSING",
-    ):
+    for reason in ("CHAIN_BROKEN", "SEQUENCE_BROKEN", "SIGNATURE_INVALID", "UNDECODABLE", "CHUNK_MISSING"):
         assert verdicts["replay", reason], reason
     assert verdicts["deposit", "SIGNATURE_INVALID"]
     assert verdicts["proof", "PROOF_FAILED"]

@@ -31,10 +31,7 @@ TOKEN = Token(
 
 
 def test_token_is_read_from_its_file_and_not_printed_accidentally() -> None:
-    assert (
-        read_token_options("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n"))
-        == TOKEN
-    )
+    assert read_token_options("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n")) == TOKEN
     assert "5a5a" not in repr(TOKEN)
 
 

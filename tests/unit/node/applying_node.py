@@ -18,9 +18,7 @@ from souverix.node.updates.records import ComponentRecord, Measurement, write_re
 from souverix.node.work.applier import Applier
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
-from souverix.payloads.errors import (
-    PayloadError,
-)
+from souverix.payloads.errors import PayloadError
 from souverix.v1 import node_pb2
 from tests.unit.node.made_up import NODE, SetClock, database
 from tools.lab.waiting import until
@@ -34,9 +32,7 @@ class Node:
     def __init__(self, path: Path, *others: str) -> None:
         store = database(path)
         identity = AgentIdentity(store, NODE)
-        self.components = Components(
-            path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files"))
-        )
+        self.components = Components(path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files")))
         self.backlog = Backlog(store, identity)
         reporter = Reporter(
             SyntheticHost(NODE, 1),

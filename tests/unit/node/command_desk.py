@@ -60,10 +60,7 @@ class Desk:
             collected_logs=logs.read_archive,
         )
         applier = Applier(
-            reporter,
-            components,
-            partial(fetch, source=partial(download, (), lambda: None)),
-            lambda: True,
+            reporter, components, partial(fetch, source=partial(download, (), lambda: None)), lambda: True
         )
         self.finished: list[str] = []
         self.ledger = Ledger(store, NODE)

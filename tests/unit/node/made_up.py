@@ -78,15 +78,7 @@ async def running_agent(
         measured_files=measured_files,
         event_socket=event_socket,
     )
-    agent = Agent(
-        chosen,
-        state.database,
-        path / "config",
-        host or SyntheticHost(NODE, 1),
-        Clock(),
-        lambda: 0.0,
-        **more,
-    )
+    agent = Agent(chosen, state.database, path / "config", host or SyntheticHost(NODE, 1), Clock(), lambda: 0.0, **more)
     running = asyncio.create_task(agent.run(stop))
     try:
         yield state.database
@@ -100,21 +92,14 @@ async def running_agent(
 
 
 def command(
-    command_id: str,
-    *,
-    at_most_once: bool = False,
-    expire_us: int = LATER_US,
-    left_us: int = 60_000_000,
-    **action: Any,
+    command_id: str, *, at_most_once: bool = False, expire_us: int = LATER_US, left_us: int = 60_000_000, **action: Any
 ) -> nodelink_pb2.CommandFrame:
     """Returns a command frame, sent a given time before it expires. By default it is a ping."""
     expire_time, send_time = Timestamp(), Timestamp()
     expire_time.FromMicroseconds(expire_us)
     send_time.FromMicroseconds(expire_us - left_us)
     semantics = (
-        command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
-        if at_most_once
-        else command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
+        command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE if at_most_once else command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
     )
     return nodelink_pb2.CommandFrame(
         command_id=command_id,

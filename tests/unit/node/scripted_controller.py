@@ -18,14 +18,9 @@ from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.path import PathEstimate
 
 
-def fence(
-    token: int = 1, *, epoch: int = 1, controller: str = "zone-a1", incarnation: str = "1"
-) -> nodelink_pb2.Fence:
+def fence(token: int = 1, *, epoch: int = 1, controller: str = "zone-a1", incarnation: str = "1") -> nodelink_pb2.Fence:
     return nodelink_pb2.Fence(
-        placement_epoch=epoch,
-        controller=controller,
-        incarnation=incarnation,
-        fencing_token=token,
+        placement_epoch=epoch, controller=controller, incarnation=incarnation, fencing_token=token
     )
 
 
@@ -104,9 +99,7 @@ class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
             domain="edge-zone-a1",
             heartbeat_interval=_span(self.script.heartbeat_s),
             silence_limit=_span(self.script.silence_limit_s),
-            reports_acknowledged=self.durable(hello.source)
-            if acknowledged is None
-            else acknowledged,
+            reports_acknowledged=self.durable(hello.source) if acknowledged is None else acknowledged,
         )
         await stream.send(self.script.fence, welcome=welcome)
         self.open_streams[hello.node] = stream

@@ -22,10 +22,7 @@ RELAY = "relay.example:7443"
 @pytest.fixture
 def settings(tmp_path: Path) -> Settings:
     return Settings(
-        controllers=(A,),
-        enrollment=("a.example:7444",),
-        state_dir=str(tmp_path),
-        tls=TrustFiles.in_directory(tmp_path),
+        controllers=(A,), enrollment=("a.example:7444",), state_dir=str(tmp_path), tls=TrustFiles.in_directory(tmp_path)
     )
 
 
@@ -51,9 +48,7 @@ def test_deleted_replica_is_removed_unless_configured(settings: Settings) -> Non
     assert book.controllers == AddressBook(settings).controllers == [A, B]
 
 
-def test_working_address_is_retained_when_its_replica_advertises_another(
-    settings: Settings,
-) -> None:
+def test_working_address_is_retained_when_its_replica_advertises_another(settings: Settings) -> None:
     book = AddressBook(settings)
     tell(book, A, B)
     tell(book, C, at=B)
@@ -103,9 +98,7 @@ def test_a_node_without_enrollment_listeners_gets_none(settings: Settings) -> No
     assert book.enrollment == []
 
 
-def test_config_change_or_corrupt_file_resets_to_the_configured_addresses(
-    settings: Settings,
-) -> None:
+def test_config_change_or_corrupt_file_resets_to_the_configured_addresses(settings: Settings) -> None:
     tell(AddressBook(settings), A, B)
     assert AddressBook(replace(settings, controllers=(RELAY,))).controllers == [RELAY]
     for content in ("", "[1]", "7", '{"configured": ["no address"]}'):
@@ -113,9 +106,7 @@ def test_config_change_or_corrupt_file_resets_to_the_configured_addresses(
         assert AddressBook(settings).controllers == [A]
 
 
-def test_addresses_are_used_despite_a_disk_error_and_persisted_later(
-    settings: Settings, tmp_path: Path
-) -> None:
+def test_addresses_are_used_despite_a_disk_error_and_persisted_later(settings: Settings, tmp_path: Path) -> None:
     settings = replace(settings, state_dir=str(tmp_path / "gone"))
     book = AddressBook(settings)
     tell(book, A, B)

@@ -70,10 +70,7 @@ async def test_agent_uploads_the_package_list_on_request(tmp_path: Path) -> None
 async def test_agent_executes_each_action(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict", "limits": [1, 2.5]})
-    async with (
-        serving(ScriptedController()) as controller,
-        running_agent(tmp_path, controller.address),
-    ):
+    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.reports) == 2 and NODE in controller.open_streams)
         actions: dict[str, dict[str, Any]] = {
             "look": {"refresh_inventory": command_pb2.RefreshInventory()},
@@ -145,10 +142,7 @@ async def test_command_interrupted_by_a_restart_fails_or_runs_again(tmp_path: Pa
         assert ledger.mark_running(command_id)
     ledger.record(ping("waiting", at_most_once=True), 1, in_a_minute_us())
     state.close()
-    async with (
-        serving(ScriptedController()) as controller,
-        running_agent(tmp_path, controller.address),
-    ):
+    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.results) == 3)
     results = {result.command_id: result for result in controller.results}
     assert results["once"].state == command_pb2.DELIVERY_STATE_FAILED
@@ -158,10 +152,7 @@ async def test_command_interrupted_by_a_restart_fails_or_runs_again(tmp_path: Pa
 
 
 async def test_expired_command_is_not_started(tmp_path: Path) -> None:
-    async with (
-        serving(ScriptedController()) as controller,
-        running_agent(tmp_path, controller.address),
-    ):
+    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
         await controller.send(NODE, command=command("late", left_us=-1))
         await until(lambda: controller.results)
@@ -221,9 +212,7 @@ async def test_stale_fence_closes_the_stream_is_counted_and_runs_no_command(tmp_
     assert controller.hellos[-1].highest_fence.fencing_token == 7
 
 
-async def test_new_leader_is_found_and_the_former_leader_is_rejected(
-    tmp_path: Path,
-) -> None:
+async def test_new_leader_is_found_and_the_former_leader_is_rejected(tmp_path: Path) -> None:
     old, new = ScriptedController(), ScriptedController()
     new.script.fence = fence(token=9)
     async with serving(old), serving(new):
@@ -250,9 +239,7 @@ async def test_idle_stream_is_closed(tmp_path: Path) -> None:
         await until(lambda: len(controller.hellos) >= 2 and controller.ended_streams >= 1)
 
 
-async def test_report_sequence_restarts_when_the_controller_has_lost_reports(
-    tmp_path: Path,
-) -> None:
+async def test_report_sequence_restarts_when_the_controller_has_lost_reports(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
             await until(lambda: len(controller.reports) == 2)
@@ -302,16 +289,11 @@ async def test_queued_command_can_be_cancelled(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     ledger = Ledger(state.database, NODE)
     ledger.record(ping("c"), 1, in_a_minute_us())
-    cancelled = nodelink_pb2.CommandResult(
-        command_id="c", state=command_pb2.DELIVERY_STATE_CANCELLED
-    )
+    cancelled = nodelink_pb2.CommandResult(command_id="c", state=command_pb2.DELIVERY_STATE_CANCELLED)
     assert ledger.finish(EntryState.PENDING, cancelled)
     assert ledger.next_pending() is None
     state.close()
-    async with (
-        serving(ScriptedController()) as controller,
-        running_agent(tmp_path, controller.address),
-    ):
+    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: controller.results)
     assert controller.results == [cancelled]
 

@@ -46,14 +46,10 @@ async def test_a_version_that_is_no_longer_desired_is_not_waited_for(tmp_path: P
         await until(lambda: node.components.target("gateway").version == "3")
         node.applier.receive(wanted("2", SLOW))
         await until(lambda: node.asked == [SLOW, QUICK, SLOW])
-    assert node.components.target("gateway").version == "3", (
-        "the agent stops although content arrives"
-    )
+    assert node.components.target("gateway").version == "3", "the agent stops although content arrives"
 
 
-async def test_content_of_the_running_version_is_fetched_only_if_missing(
-    tmp_path: Path,
-) -> None:
+async def test_content_of_the_running_version_is_fetched_only_if_missing(tmp_path: Path) -> None:
     node = Node(tmp_path)
     directory = node.components.payload_directory("gateway").parent
     directory.mkdir(parents=True)
@@ -73,9 +69,7 @@ async def test_content_of_the_running_version_is_fetched_only_if_missing(
         assert node.asked == [QUICK] * is_fetched
 
 
-async def test_updater_is_not_called_if_required_content_is_unavailable(
-    tmp_path: Path,
-) -> None:
+async def test_updater_is_not_called_if_required_content_is_unavailable(tmp_path: Path) -> None:
     node, request = Node(tmp_path), wanted("2", QUICK)
     node.error = PayloadNotFound("nobody has uploaded it")
     request.components["gateway"].release.content_required = True
@@ -136,12 +130,7 @@ async def test_repair_changes_nothing_unless_the_controller_sends_the_spec(
 
 
 @pytest.mark.parametrize(
-    "desired",
-    [
-        wanted("1", "sha256:../../agent.db"),
-        wanted("1\0", ""),
-        configuring({}, "../gateway"),
-    ],
+    "desired", [wanted("1", "sha256:../../agent.db"), wanted("1\0", ""), configuring({}, "../gateway")]
 )
 async def test_target_that_cannot_be_passed_to_an_updater_is_rejected(
     tmp_path: Path, desired: action_pb2.ResolvedConfig
@@ -162,9 +151,7 @@ async def test_target_that_cannot_be_passed_to_an_updater_is_rejected(
         ((), "did not restart"),
     ],
 )
-async def test_component_state_survives_a_restart(
-    tmp_path: Path, ended: tuple[UpdateState, ...], error: str
-) -> None:
+async def test_component_state_survives_a_restart(tmp_path: Path, ended: tuple[UpdateState, ...], error: str) -> None:
     node = Node(tmp_path)
     directory = tmp_path / COMPONENTS_DIRECTORY / "gateway"
     before = Target(version="1", command="earlier")
@@ -173,13 +160,8 @@ async def test_component_state_survives_a_restart(
     restarting = asyncio.create_task(node.applier.restart("gateway", "c1"))
     await until(lambda: node.components.target("gateway").is_restart)
     target = node.components.target("gateway")
-    history = tuple(
-        Update(target=target, previous=before, state=state, reason="it did not come up")
-        for state in ended
-    )
-    record = ComponentRecord(
-        measured=Measurement(version="1"), compared_with=target.key, history=history
-    )
+    history = tuple(Update(target=target, previous=before, state=state, reason="it did not come up") for state in ended)
+    record = ComponentRecord(measured=Measurement(version="1"), compared_with=target.key, history=history)
     write_record(directory, record)
     if error:
         with pytest.raises(UpdateFailed, match=error):
@@ -192,18 +174,14 @@ async def test_component_state_survives_a_restart(
     assert not shown.components[0].updates, "a restart is no update"
 
 
-async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
-    tmp_path: Path,
-) -> None:
+async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(tmp_path: Path) -> None:
     node, blobs, sent = Node(tmp_path), Blobs(), list[str]()
 
     async def source(digest: str, offset: int) -> PayloadChunks:
         sent.append(digest)
         yield PayloadChunk(offset, blobs[digest][offset:], len(blobs[digest]))
 
-    applier = Applier(
-        node.applier.reporter, node.components, partial(fetch, source=source), lambda: True
-    )
+    applier = Applier(node.applier.reporter, node.components, partial(fetch, source=source), lambda: True)
     node.applier, payloads = applier, node.components.payload_directory("gateway")
     images, history = list[Image](), list[Update]()
     async with node.running():
@@ -223,17 +201,13 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
             images.append(image)
             # A change of the configuration follows each release.
             for target in (node.components.target("gateway"), Target(config="{}")):
-                history.insert(
-                    0, Update(target=target, previous=Target(), state=UpdateState.SUCCEEDED)
-                )
+                history.insert(0, Update(target=target, previous=Target(), state=UpdateState.SUCCEEDED))
             write_record(payloads.parent, ComponentRecord(history=tuple(history)))
     kept = {f"sha256:{file.name}" for file in payloads.iterdir()}
     assert kept == {blob.digest for image in images[1:] for blob in image.blobs}
 
 
-async def test_rejected_version_is_reported_and_its_configuration_is_not_applied(
-    tmp_path: Path,
-) -> None:
+async def test_rejected_version_is_reported_and_its_configuration_is_not_applied(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.components.set_target("gateway", Target(version="1"))
     refused = configuring({"a": 1}, "gateway")
@@ -246,14 +220,9 @@ async def test_rejected_version_is_reported_and_its_configuration_is_not_applied
     assert node.components.target("gateway").is_empty
     report = node_pb2.ActualState()
     node.components.describe(report)
-    assert [(u.version, u.state) for u in report.components[0].updates] == [
-        ("2", node_pb2.UPDATE_STATE_FAILED)
-    ]
+    assert [(u.version, u.state) for u in report.components[0].updates] == [("2", node_pb2.UPDATE_STATE_FAILED)]
 
-    write_record(
-        tmp_path / COMPONENTS_DIRECTORY / "gateway",
-        ComponentRecord(measured=Measurement(version="2")),
-    )
+    write_record(tmp_path / COMPONENTS_DIRECTORY / "gateway", ComponentRecord(measured=Measurement(version="2")))
     async with node.running():
         await until(lambda: node.components.target("gateway").config)
     assert not node.components.target("gateway").version
@@ -262,14 +231,10 @@ async def test_rejected_version_is_reported_and_its_configuration_is_not_applied
 def test_rollback_content_is_retained_for_soak_and_undo(tmp_path: Path) -> None:
     components = Node(tmp_path).components
     payloads = components.payload_directory("gateway")
-    one, two, three, four, five = (
-        Target(version=name, payload=store_archive(payloads, name)) for name in "12345"
-    )
+    one, two, three, four, five = (Target(version=name, payload=store_archive(payloads, name)) for name in "12345")
     # Version 1 came back by its name alone.
     steps = ((three, one), (Target(version="1"), two), (two, one), (one, Target()))
-    history = tuple(
-        Update(target=new, previous=old, state=UpdateState.SUCCEEDED) for new, old in steps
-    )
+    history = tuple(Update(target=new, previous=old, state=UpdateState.SUCCEEDED) for new, old in steps)
     soaking = Update(target=four, previous=three, state=UpdateState.SOAKING)
     write_record(payloads.parent, ComponentRecord(soaking=soaking, history=history))
     components.remove_old_payloads("gateway", Target())
@@ -318,15 +283,11 @@ async def test_a_declared_version_is_remembered_after_it_is_withdrawn(tmp_path: 
     assert [each.version_was_declared for each in node.report().components] == [True, False]
 
 
-async def test_only_a_configuration_from_the_desired_state_counts_as_declared(
-    tmp_path: Path,
-) -> None:
+async def test_only_a_configuration_from_the_desired_state_counts_as_declared(tmp_path: Path) -> None:
     node = Node(tmp_path)
 
     def is_declared(config: str) -> bool:
-        return (
-            node.report(gateway=Measurement(config=config)).components[0].configuration_was_declared
-        )
+        return node.report(gateway=Measurement(config=config)).components[0].configuration_was_declared
 
     await node.deliver(configuring({"a": 1}, "gateway"))
     assert not is_declared('{"from":"image"}')
@@ -340,9 +301,7 @@ async def test_only_a_configuration_from_the_desired_state_counts_as_declared(
 def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path) -> None:
     large = Measurement(config=json.dumps({"text": "x" * MAX_STATE_BYTES}))
 
-    db, gateway = (
-        Node(tmp_path, "db").report(db=Measurement(config='{"a":1}'), gateway=large).components
-    )
+    db, gateway = Node(tmp_path, "db").report(db=Measurement(config='{"a":1}'), gateway=large).components
 
     assert dict(db.configuration) == {"a": 1}
     assert gateway.config_hash

@@ -84,9 +84,7 @@ def test_host_measures_its_running_software(tmp_path: Path) -> None:
     (tmp_path / "proc/cmdline").write_text("quiet init=/bin/sh\n")
     after = {each.name: each.value for each in LinuxHost(tmp_path).registers()}
     assert {name for name in before if before[name] != after[name]} == {"kernel.cmdline"}
-    assert {"agent.program", "agent.runtime", "boot.id", "firmware", "kernel", "os.release"} < set(
-        before
-    )
+    assert {"agent.program", "agent.runtime", "boot.id", "firmware", "kernel", "os.release"} < set(before)
 
 
 def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:

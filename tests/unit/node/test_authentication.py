@@ -63,17 +63,13 @@ def test_plain_heartbeat_ack_needs_no_authentication(certificate_tree: Certifica
     assert Stream(certificate_tree).controller.seal(answer) is answer
 
 
-def test_controller_certified_by_a_successor_ca_is_trusted(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_controller_certified_by_a_successor_ca_is_trusted(certificate_tree: CertificateTree) -> None:
     tree = certificate_tree
     successor = authority_below(tree.authorities["region-a"], ZONE, tree.made_at)
     Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=successor).read()).begun()
 
 
-def test_controller_certified_by_a_replaced_ca_is_rejected(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_controller_certified_by_a_replaced_ca_is_rejected(certificate_tree: CertificateTree) -> None:
     tree = certificate_tree
     replacement = authority_below(tree.authorities["region-a"], ZONE, tree.made_at, generation=1)
     stream = Stream(tree)
@@ -83,9 +79,7 @@ def test_controller_certified_by_a_replaced_ca_is_rejected(
         node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)
 
 
-def test_node_with_a_slow_clock_accepts_a_renewed_certificate(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_node_with_a_slow_clock_accepts_a_renewed_certificate(certificate_tree: CertificateTree) -> None:
     """Behind a relay with an older certificate, TLS accepts this clock."""
     tree, renewed_at = certificate_tree, certificate_tree.made_at + timedelta(days=1)
     Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=renewed_at).read()).begun()
@@ -129,17 +123,13 @@ def another_controller(tree: CertificateTree) -> Credentials:
     ],
 )
 def test_only_the_controller_can_sign_the_challenge(
-    certificate_tree: CertificateTree,
-    signer: Callable[[CertificateTree], Credentials],
-    problem: str,
+    certificate_tree: CertificateTree, signer: Callable[[CertificateTree], Credentials], problem: str
 ) -> None:
     with pytest.raises(NotAuthentic, match=problem):
         Stream(certificate_tree, signer(certificate_tree)).begun()
 
 
-def test_controller_under_another_root_is_rejected(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+def test_controller_under_another_root_is_rejected(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     with pytest.raises(NotAuthentic, match="no chain to a trusted root"):
         Stream(certificate_tree, CertificateTree(tmp_path).controller(ZONE).read()).begun()
 
@@ -153,9 +143,7 @@ def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: Certific
 
 
 @pytest.mark.parametrize("key", [b"short", bytes(32)])
-def test_a_hello_with_an_unusable_key_is_rejected(
-    certificate_tree: CertificateTree, key: bytes
-) -> None:
+def test_a_hello_with_an_unusable_key_is_rejected(certificate_tree: CertificateTree, key: bytes) -> None:
     hello = nodelink_pb2.AgentHello(exchange_key=key)
     with pytest.raises(ConnectionRejected, match="not an X25519 key"):
         Sealer(certificate_tree.controller(ZONE).read(), hello, CHALLENGE)
@@ -186,9 +174,7 @@ def second_challenge(stream: Stream, other: Stream) -> Response:
     return Sealer(stream.signer, stream.hello, CHALLENGE).challenge
 
 
-@pytest.mark.parametrize(
-    "forge", [changed, repeated, overtaking, of_another_stream, second_challenge]
-)
+@pytest.mark.parametrize("forge", [changed, repeated, overtaking, of_another_stream, second_challenge])
 def test_authenticated_frame_cannot_be_modified_or_reordered(
     certificate_tree: CertificateTree, forge: Callable[[Stream, Stream], Response]
 ) -> None:
@@ -208,15 +194,7 @@ def test_unauthenticated_frame_cannot_carry_a_fence_nonce_or_instruction(
         contents: dict[str, Any] = {"heartbeat_ack": {"ping_ms": 7, "nonce": b"n"}, "receipt": 1}
         content = contents.get(kind.name, {})
         try:
-            taken.append(
-                stream.node.open(
-                    Response(fence=FENCE, position=9, last_fragment={}, **{kind.name: content})
-                )
-            )
+            taken.append(stream.node.open(Response(fence=FENCE, position=9, last_fragment={}, **{kind.name: content})))
         except NotAuthentic:
             continue
-    assert taken == [
-        Response(heartbeat_ack={"ping_ms": 7}),
-        Response(goodbye={}),
-        Response(custody_offer={}),
-    ]
+    assert taken == [Response(heartbeat_ack={"ping_ms": 7}), Response(goodbye={}), Response(custody_offer={})]

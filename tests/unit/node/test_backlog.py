@@ -98,11 +98,7 @@ def test_chunks_are_retained_while_a_report_references_them(tmp_path: Path) -> N
     kept = backlog(tmp_path)
     kept.append(inventory_report("h0"), {"d": b"data", "e": b"else"})
     kept.append(inventory_report("h1"), {"d": b"data"})
-    assert (kept.get_chunk("d"), kept.get_chunk("e"), kept.get_chunk("f")) == (
-        b"data",
-        b"else",
-        None,
-    )
+    assert (kept.get_chunk("d"), kept.get_chunk("e"), kept.get_chunk("f")) == (b"data", b"else", None)
     assert kept.next_after(0)
     kept.acknowledge(1)
     assert (kept.get_chunk("d"), kept.get_chunk("e")) == (b"data", None)

@@ -65,26 +65,18 @@ def test_configuration_specifies_a_directory_or_individual_files(tmp_path: Path)
     assert parse_settings(tls=str(tmp_path)).tls == TrustFiles.in_directory(tmp_path)
     named = {"certificate": "c.pem", "key": "k.pem", "roots": "r.pem"}
     assert parse_settings(tls=named).tls == TrustFiles(Path("c.pem"), Path("k.pem"), Path("r.pem"))
-    for wrong, message in (
-        ({"key": "k.pem"}, r"^tls\."),
-        ({**named, "more": "x"}, r"^unknown setting tls\.more"),
-    ):
+    for wrong, message in (({"key": "k.pem"}, r"^tls\."), ({**named, "more": "x"}, r"^unknown setting tls\.more")):
         with pytest.raises(SettingsInvalid, match=message):
             parse_settings(tls=wrong)
 
 
-def test_relay_accepts_only_agents_from_its_own_domain(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+def test_relay_accepts_only_agents_from_its_own_domain(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     relay = AgentCertificate(
-        certificate_tree.leaf("edge-zone-a1", Kind.RELAY, "r1", into=tmp_path / "r1"),
-        EventLog("r1"),
+        certificate_tree.leaf("edge-zone-a1", Kind.RELAY, "r1", into=tmp_path / "r1"), EventLog("r1")
     )
 
     def result(domain: str, name: str, kind: Kind = Kind.NODE, **more: Any) -> str:
-        return relay.check_agent(
-            Shown(certificate_tree.leaf(domain, kind, name, **more).read()), "n1"
-        )
+        return relay.check_agent(Shown(certificate_tree.leaf(domain, kind, name, **more).read()), "n1")
 
     assert result("edge-zone-a1", "n1") == ""
     assert result("edge-zone-a1", "r1", Kind.RELAY) == ""
@@ -95,9 +87,7 @@ def test_relay_accepts_only_agents_from_its_own_domain(
     sibling = certificate_tree.authorities["edge-zone-a2"]
     false = authority_below(sibling, "edge-zone-a1", certificate_tree.made_at)
     assert "was issued under" in result("edge-zone-a1", "n1", authority=false)
-    successor = authority_below(
-        certificate_tree.authorities["region-a"], "edge-zone-a1", certificate_tree.made_at
-    )
+    successor = authority_below(certificate_tree.authorities["region-a"], "edge-zone-a1", certificate_tree.made_at)
     assert result("edge-zone-a1", "n1", authority=successor) == ""
     stranger = new_root(new_tls_key(), TRUST_DOMAIN, "global", certificate_tree.made_at)
     for domain in ("global", "region-a", "edge-zone-a1"):
@@ -109,10 +99,7 @@ def test_relay_accepts_only_agents_from_its_own_domain(
 
 
 async def test_renewed_certificate_is_used_once_the_server_accepts_it(
-    certificate_tree: CertificateTree,
-    files: TrustFiles,
-    monkeypatch: pytest.MonkeyPatch,
-    clock: Clock,
+    certificate_tree: CertificateTree, files: TrustFiles, monkeypatch: pytest.MonkeyPatch, clock: Clock
 ) -> None:
     monkeypatch.setattr(certificates, "POLL_S", 0.01)
     server = grpc.aio.server()
@@ -121,9 +108,7 @@ async def test_renewed_certificate_is_used_once_the_server_accepts_it(
     await server.start()
     certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
-    waiting = asyncio.create_task(
-        certificate.wait_for_renewal(used, Route(f"localhost:{port}", f"127.0.0.1:{port}"))
-    )
+    waiting = asyncio.create_task(certificate.wait_for_renewal(used, Route(f"localhost:{port}", f"127.0.0.1:{port}")))
     await clock.advance(seconds=0.1)
     assert not waiting.done()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)

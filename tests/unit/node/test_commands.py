@@ -58,23 +58,10 @@ async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(desk: Desk) ->
         (apply({"a": "x" * MAX_DOCUMENT_BYTES}), "split it"),
         (apply(nested(17)), "nested deeper"),
         (command("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
-        (
-            command("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)),
-            "at most 128 bytes",
-        ),
+        (command("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)), "at most 128 bytes"),
         (command("c", expire_us=0, left_us=0), "requires a valid send_time"),
     ],
-    ids=[
-        "no-document",
-        "path",
-        "hidden",
-        "nan",
-        "large",
-        "deep",
-        "long-ping",
-        "long-policy",
-        "no-expiry",
-    ],
+    ids=["no-document", "path", "hidden", "nan", "large", "deep", "long-ping", "long-policy", "no-expiry"],
 )
 async def test_unsupported_command_is_rejected_with_a_reason(
     desk: Desk, tmp_path: Path, frame: nodelink_pb2.CommandFrame, error: str
@@ -90,9 +77,7 @@ async def test_document_at_the_maximum_depth_is_stored(desk: Desk) -> None:
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
 
 
-async def test_source_policy_stays_active_until_the_document_is_replaced(
-    desk: Desk,
-) -> None:
+async def test_source_policy_stays_active_until_the_document_is_replaced(desk: Desk) -> None:
     frame = apply({"a": 1})
     frame.action.apply_config.policy = "base"
     frame.action.apply_config.policy_version = "v2.1"
@@ -162,17 +147,13 @@ def test_command_without_a_valid_id_is_skipped(desk: Desk) -> None:
 
 
 async def test_a_command_cannot_change_a_version(desk: Desk) -> None:
-    wanted = action_pb2.ResolvedConfig(
-        components={"app": action_pb2.ResolvedComponent(target_version="2.0")}
-    )
+    wanted = action_pb2.ResolvedConfig(components={"app": action_pb2.ResolvedComponent(target_version="2.0")})
     result = await desk.result_of(command("c", apply_config=wanted))
     assert result.state == REJECTED
     assert "cannot change a component's version" in result.error_message
 
 
-async def test_slow_step_does_not_block_other_commands(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_step_does_not_block_other_commands(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     end = asyncio.Event()
 
     async def take_long(step: lifecycle_pb2.DecommissionStep) -> dict[str, Any]:
@@ -216,9 +197,7 @@ async def test_log_tail_is_stored_as_an_inventory_blob(desk: Desk) -> None:
     assert report is not None
     [blob] = [each for each in report.inventory.blobs if each.name == "logs"]
     assert (blob.digest, blob.size_bytes) == (result.output["digest"], result.output["size_bytes"])
-    archive = b"".join(
-        desk.backlog.get_chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob]
-    )
+    archive = b"".join(desk.backlog.get_chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         [entry] = tar.getmembers()
         assert entry.name == str(desk.log).lstrip("/")
@@ -246,11 +225,7 @@ async def test_only_known_components_can_be_restarted(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize(
-    "fault",
-    [
-        ("record", {"side_effect": DiskUnwritable("full")}),
-        ("has_capacity", {"return_value": False}),
-    ],
+    "fault", [("record", {"side_effect": DiskUnwritable("full")}), ("has_capacity", {"return_value": False})]
 )
 async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_cancels(
     desk: Desk, clock: Clock, fault: tuple[str, dict[str, Any]]

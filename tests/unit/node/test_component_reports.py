@@ -10,14 +10,7 @@ import pytest
 
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import (
-    HEARTBEAT_FILE,
-    ComponentRecord,
-    Measurement,
-    Target,
-    Update,
-    write_record,
-)
+from souverix.node.updates.records import HEARTBEAT_FILE, ComponentRecord, Measurement, Target, Update, write_record
 from souverix.node.work.components import MIN_STABLE_S, Components, StableValueWatcher
 from souverix.v1 import node_pb2
 
@@ -60,10 +53,7 @@ def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.Actua
     ],
 )
 def test_node_health_is_the_worst_of_host_and_component_health(
-    tmp_path: Path,
-    host: node_pb2.RuntimeHealth,
-    gateway: str,
-    expected: node_pb2.RuntimeHealth,
+    tmp_path: Path, host: node_pb2.RuntimeHealth, gateway: str, expected: node_pb2.RuntimeHealth
 ) -> None:
     known = components(tmp_path, gateway=Measurement(version="1", health=gateway))
     state = described(known, host)
@@ -72,10 +62,7 @@ def test_node_health_is_the_worst_of_host_and_component_health(
 
 @pytest.mark.usefixtures("_updated")
 def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -> None:
-    gateway, modem = (
-        Measurement(version="1", config='{"a":1}'),
-        Measurement(version="7", config='{"b":2}'),
-    )
+    gateway, modem = (Measurement(version="1", config='{"a":1}'), Measurement(version="7", config='{"b":2}'))
 
     state = described(components(tmp_path, gateway=gateway, modem=modem), OK)
 
@@ -105,9 +92,7 @@ async def test_health_is_reported_as_unknown_when_inspections_stop(tmp_path: Pat
         await known.run(changed, changed.set, lambda name, update: None)
     assert described(known, OK).runtime.health == UNKNOWN
 
-    os.utime(
-        directory / HEARTBEAT_FILE, (1, 1)
-    )  # A heartbeat counts even if the clock was set back.
+    os.utime(directory / HEARTBEAT_FILE, (1, 1))  # A heartbeat counts even if the clock was set back.
     assert described(known, OK).runtime.health == OK
 
 
@@ -136,9 +121,7 @@ def test_content_is_needed_only_when_the_version_changes(tmp_path: Path) -> None
     assert known.needs_download("gateway", wanted), "it is not known what is there"
 
 
-async def test_an_attestation_waits_for_the_first_inspection(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_attestation_waits_for_the_first_inspection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the node would say that it has no configuration."""
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
     known = components(tmp_path, gateway=Measurement(version="1", config="{}"))
@@ -167,9 +150,7 @@ def test_volatile_values_are_not_reported_on_every_change() -> None:
 
 
 @pytest.mark.usefixtures("_updated")
-async def test_changed_value_is_reported_immediately(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_changed_value_is_reported_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
     known = components(tmp_path, gateway=Measurement(values={"certificate_end": "2027-03-01"}))
     stop = asyncio.Event()
@@ -188,8 +169,7 @@ async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_p
 
     async def start_after(*versions: str) -> None:
         history = tuple(
-            Update(target=Target(version=version), previous=Target(), start_us=int(version))
-            for version in versions
+            Update(target=Target(version=version), previous=Target(), start_us=int(version)) for version in versions
         )
         write_record(tmp_path / "components/gateway", ComponentRecord(history=history))
         stop = asyncio.Event()
@@ -218,9 +198,7 @@ async def test_command_fails_if_the_updater_service_is_not_running(
 def test_update_waiting_for_content_is_reported(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     target = Target(version="2", payload="sha256:2")
-    known.pending_updates["gateway"] = Update(
-        target=target, previous=Target(), reason="the link is closed"
-    )
+    known.pending_updates["gateway"] = Update(target=target, previous=Target(), reason="the link is closed")
     [update] = described(known, OK).components[0].updates
     told = (update.version, update.state, update.reason)
     assert told == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")

@@ -21,9 +21,7 @@ def store(tmp_path: Path) -> ConfigurationStore:
     return ConfigurationStore(tmp_path / "config", kept, NODE)
 
 
-def test_each_component_keeps_its_document_until_it_is_removed(
-    store: ConfigurationStore, tmp_path: Path
-) -> None:
+def test_each_component_keeps_its_document_until_it_is_removed(store: ConfigurationStore, tmp_path: Path) -> None:
     sip, db = store.apply("sip", {"a": 1.0}, NOW_US), store.apply("db", {"b": "ü"}, NOW_US + 1)
     assert {name: store.read(name) for name in store.names} == {"sip": sip, "db": db}
     assert db.digest == sha256_digest('{"b":"ü"}'.encode())
@@ -50,9 +48,7 @@ def test_numbers_read_back_give_the_same_digest(store: ConfigurationStore) -> No
 
 
 @pytest.mark.parametrize("damage", ["", "[]", "{", "[" * 100_000, '{"a":' * 17 + "{}" + "}" * 17])
-def test_corrupt_file_is_reported_with_a_fix(
-    store: ConfigurationStore, tmp_path: Path, damage: str
-) -> None:
+def test_corrupt_file_is_reported_with_a_fix(store: ConfigurationStore, tmp_path: Path, damage: str) -> None:
     store.apply("n", {"a": 1.0}, NOW_US)
     (tmp_path / "config/n.json").write_text(damage)
     with pytest.raises(StateUnavailable, match="apply the configuration again"):
@@ -64,9 +60,7 @@ def secret(path: Path, text: str) -> str:
     return encrypt_secret(text, key, ("password",))
 
 
-def test_plaintext_secret_appears_only_in_the_file(
-    store: ConfigurationStore, tmp_path: Path
-) -> None:
+def test_plaintext_secret_appears_only_in_the_file(store: ConfigurationStore, tmp_path: Path) -> None:
     declared: dict[str, Json] = {"port": 1.0, "password": secret(tmp_path, "correct horse")}
     applied = store.apply("n", declared, NOW_US)
     assert json.loads((tmp_path / "config/n.json").read_text())["password"] == "correct horse"
@@ -74,9 +68,7 @@ def test_plaintext_secret_appears_only_in_the_file(
     assert applied.document == declared
 
 
-def test_manually_changed_secret_is_detected_but_not_revealed(
-    store: ConfigurationStore, tmp_path: Path
-) -> None:
+def test_manually_changed_secret_is_detected_but_not_revealed(store: ConfigurationStore, tmp_path: Path) -> None:
     applied = store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
     (tmp_path / "config/n.json").write_text('{"password": "hunter2"}')
     changed = store.read("n")
@@ -107,9 +99,7 @@ def test_formerly_secret_field_is_revealed_only_if_it_matches_the_declared_value
     assert "correct horse" not in str(found.document)
 
 
-def test_secret_encrypted_for_another_key_is_rejected_with_a_fix(
-    store: ConfigurationStore, tmp_path: Path
-) -> None:
+def test_secret_encrypted_for_another_key_is_rejected_with_a_fix(store: ConfigurationStore, tmp_path: Path) -> None:
     applied = store.apply("n", {"port": 1.0}, NOW_US)
     lost = secret(tmp_path, "correct horse")
     (tmp_path / "secrets.key").unlink()

@@ -9,8 +9,7 @@ from souverix.trust.errors import FilesUnusable
 
 
 @pytest.mark.parametrize(
-    ("failure", "code"),
-    [(SettingsInvalid("why"), 2), (FilesUnusable("why"), 2), (DiskUnwritable("why"), 1)],
+    ("failure", "code"), [(SettingsInvalid("why"), 2), (FilesUnusable("why"), 2), (DiskUnwritable("why"), 1)]
 )
 def test_nested_task_failure_is_printed_as_one_line_with_its_cause(
     failure: Exception, code: int, capsys: pytest.CaptureFixture[str]

@@ -48,8 +48,7 @@ def welcomed_after(round_trip_s: float) -> Link:
 
 
 @pytest.mark.parametrize(
-    ("round_trip_s", "limit_s"),
-    [(0.001, LIMIT_S + 0.012), (5.0, LIMIT_S + 60.0), (100.0, MAX_SILENCE_S)],
+    ("round_trip_s", "limit_s"), [(0.001, LIMIT_S + 0.012), (5.0, LIMIT_S + 60.0), (100.0, MAX_SILENCE_S)]
 )
 def test_idle_timeout_adapts_to_the_round_trip_time(round_trip_s: float, limit_s: float) -> None:
     assert welcomed_after(round_trip_s).deadline_s() == pytest.approx(round_trip_s + limit_s)
@@ -63,9 +62,7 @@ def test_fragment_only_resets_the_idle_timeout() -> None:
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 100.0])
-def test_relay_keepalives_cannot_extend_the_confirmation_timeout_on_a_slow_link(
-    round_trip_s: float,
-) -> None:
+def test_relay_keepalives_cannot_extend_the_confirmation_timeout_on_a_slow_link(round_trip_s: float) -> None:
     link, now_s, asked_s = welcomed_after(round_trip_s), round_trip_s, []
     while link.state is LinkState.LINKED:
         now_s += 1
@@ -80,9 +77,7 @@ def test_relay_keepalives_cannot_extend_the_confirmation_timeout_on_a_slow_link(
 
 
 @pytest.mark.parametrize(("took_s", "bytes_per_s"), [(0.02, 1e6), (4.0, 4_000), (20.0, 1_000)])
-def test_relay_batch_is_sized_to_finish_before_the_stream_times_out(
-    took_s: float, bytes_per_s: float
-) -> None:
+def test_relay_batch_is_sized_to_finish_before_the_stream_times_out(took_s: float, bytes_per_s: float) -> None:
     link = dialled()
     link.receive(frame(custody_offer={}), took_s)
     [batch] = link.sendable(took_s)
@@ -91,9 +86,7 @@ def test_relay_batch_is_sized_to_finish_before_the_stream_times_out(
     assert (batch.max_bytes >= CHUNK_BYTES) == (took_s < 1)
 
 
-@pytest.mark.parametrize(
-    ("large", "overtaking"), [(SendChunk("d"), SendResult("c")), (SendReport(0), None)]
-)
+@pytest.mark.parametrize(("large", "overtaking"), [(SendChunk("d"), SendResult("c")), (SendReport(0), None)])
 def test_result_can_overtake_a_chunk_but_not_a_report(large: Send, overtaking: Send | None) -> None:
     link = dialled()
     link.receive(frame(welcome={"resumption": {}}), 0.0)

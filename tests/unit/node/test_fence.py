@@ -7,9 +7,7 @@ from souverix.node.link.fences import is_stale_fence
 
 
 def fence(epoch: int, controller: str, incarnation: str, token: int) -> Fence:
-    return Fence(
-        placement_epoch=epoch, controller=controller, incarnation=incarnation, fencing_token=token
-    )
+    return Fence(placement_epoch=epoch, controller=controller, incarnation=incarnation, fencing_token=token)
 
 
 MET = fence(2, "zone-a1", "3", 50)
@@ -31,7 +29,5 @@ MET = fence(2, "zone-a1", "3", 50)
         (fence(1, "zone-a1", "3", 49), True),
     ],
 )
-def test_fences_are_compared_by_placement_and_then_within_one_controller(
-    offered: Fence, expected: bool
-) -> None:
+def test_fences_are_compared_by_placement_and_then_within_one_controller(offered: Fence, expected: bool) -> None:
     assert is_stale_fence(offered, MET) is expected

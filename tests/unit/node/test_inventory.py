@@ -12,9 +12,7 @@ def inventory(available_bytes: int = 50 * GIB) -> observation_pb2.Inventory:
     return observation_pb2.Inventory(
         hostname="h",
         filesystems=[
-            observation_pb2.Filesystem(
-                mount_point="/data", capacity_bytes=100 * GIB, available_bytes=available_bytes
-            )
+            observation_pb2.Filesystem(mount_point="/data", capacity_bytes=100 * GIB, available_bytes=available_bytes)
         ],
     )
 
@@ -42,7 +40,4 @@ def test_real_differences_are_changes() -> None:
 
 def test_nearly_full_file_system_degrades_health_with_a_reason() -> None:
     assert evaluate_health(inventory()) == (node_pb2.RUNTIME_HEALTH_OK, "")
-    assert evaluate_health(inventory(4 * GIB)) == (
-        node_pb2.RUNTIME_HEALTH_DEGRADED,
-        "file system nearly full: /data",
-    )
+    assert evaluate_health(inventory(4 * GIB)) == (node_pb2.RUNTIME_HEALTH_DEGRADED, "file system nearly full: /data")

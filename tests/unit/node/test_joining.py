@@ -14,12 +14,7 @@ from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import verify_issued_certificate
 from souverix.join.pending_key import KEY_FILE
 from souverix.node.errors import SettingsInvalid
-from souverix.node.link.joining import (
-    enroll_into_directory,
-    fetch_wipe_order,
-    load_pinned_roots,
-    recover_in_directory,
-)
+from souverix.node.link.joining import enroll_into_directory, fetch_wipe_order, load_pinned_roots, recover_in_directory
 from souverix.trust.certificates import fingerprint, to_der
 from souverix.trust.channels import ListenerTls
 from souverix.trust.errors import FilesUnusable
@@ -31,9 +26,7 @@ TOKEN = f"global.t1.{'0' * 64}"
 ZONE = "edge-zone-a1"
 
 
-def test_root_must_be_pinned_by_fingerprint_or_file(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+def test_root_must_be_pinned_by_fingerprint_or_file(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     with pytest.raises(SettingsInvalid, match="--root-fingerprint"):
         load_pinned_roots(tmp_path, "", None)
     with pytest.raises(SettingsInvalid, match="64 hexadecimal"):
@@ -100,9 +93,7 @@ class Wiping(join_pb2_grpc.JoinServiceServicer):
 
 
 @pytest.mark.parametrize("server", ["controller", "relay", "namesake"])
-async def test_only_the_nodes_own_controller_can_order_a_wipe(
-    certificate_tree: CertificateTree, server: str
-) -> None:
+async def test_only_the_nodes_own_controller_can_order_a_wipe(certificate_tree: CertificateTree, server: str) -> None:
     files = {
         "controller": certificate_tree.controller(ZONE),
         "relay": certificate_tree.leaf(ZONE, Kind.RELAY, "relay-1"),
@@ -124,9 +115,7 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(
         await listener.stop(None)
 
 
-async def test_certificate_renewal_after_the_handshake_is_a_retryable_error(
-    certificate_tree: CertificateTree,
-) -> None:
+async def test_certificate_renewal_after_the_handshake_is_a_retryable_error(certificate_tree: CertificateTree) -> None:
     old = ReloadedCredentials(certificate_tree.leaf(ZONE, Kind.CONTROLLER, "old"))
     renewed, listener = ReloadedCredentials(certificate_tree.controller(ZONE)), grpc.aio.server()
     join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(renewed), listener)

@@ -75,20 +75,14 @@ def test_results_wait_until_they_are_acknowledged(ledger: Ledger) -> None:
     assert ledger.has_command("a")
 
 
-def test_acknowledged_entries_are_removed_after_expiry_plus_skew(
-    ledger: Ledger,
-) -> None:
+def test_acknowledged_entries_are_removed_after_expiry_plus_skew(ledger: Ledger) -> None:
     record(ledger, "confirmed", "unconfirmed", "waiting")
     finish(ledger, "confirmed")
     finish(ledger, "unconfirmed")
     ledger.acknowledge("confirmed")
     assert ledger.purge(PURGED_FROM_US - 2) == 0
     assert ledger.purge(PURGED_FROM_US) == 1
-    assert [ledger.has_command(name) for name in ("confirmed", "unconfirmed", "waiting")] == [
-        False,
-        True,
-        True,
-    ]
+    assert [ledger.has_command(name) for name in ("confirmed", "unconfirmed", "waiting")] == [False, True, True]
 
 
 def test_full_ledger_evicts_only_expired_entries(tmp_path: Path) -> None:

@@ -187,9 +187,7 @@ def test_relay_that_offers_custody_gets_one_batch_and_cannot_stall_the_node() ->
     effects = link.tick(DEFAULT_SILENCE_LIMIT_S + 0.1)
     assert left(link, effects) is LinkTrigger.SILENCE
     assert effects == [
-        LinkClosed(
-            link.address, LinkTrigger.SILENCE, "the relay is not connected to its controller", False
-        )
+        LinkClosed(link.address, LinkTrigger.SILENCE, "the relay is not connected to its controller", False)
     ]
     for again in (frame(custody_offer={}), frame(heartbeat_ack={})):
         link = offered()
@@ -204,9 +202,7 @@ def test_frame_without_a_fence_closes_the_stream() -> None:
 
 def test_welcome_must_be_first_and_cannot_repeat() -> None:
     early = dialled()
-    assert (
-        left(early, early.receive(frame(command=command("c")), 0.0)) is LinkTrigger.PROTOCOL_ERROR
-    )
+    assert left(early, early.receive(frame(command=command("c")), 0.0)) is LinkTrigger.PROTOCOL_ERROR
     twice = linked()
     assert left(twice, twice.receive(welcome(), 0.0)) is LinkTrigger.PROTOCOL_ERROR
 
@@ -220,9 +216,7 @@ def test_unknown_frame_type_is_ignored() -> None:
 def test_goodbye_without_a_reason_is_reported_by_its_message() -> None:
     link = linked()
     effects = link.receive(frame(goodbye={"message": "the relay stops"}), 0.0)
-    assert effects == [
-        LinkClosed(link.address, LinkTrigger.GOODBYE_RECEIVED, "the relay stops", True)
-    ]
+    assert effects == [LinkClosed(link.address, LinkTrigger.GOODBYE_RECEIVED, "the relay stops", True)]
 
 
 def test_goodbye_is_accepted_with_any_fence_and_its_retry_delay_is_honored() -> None:
@@ -232,9 +226,7 @@ def test_goodbye_is_accepted_with_any_fence_and_its_retry_delay_is_honored() -> 
     )
     effects = link.receive(frame(1, goodbye=goodbye), 0.0)
     assert effects == [
-        LinkClosed(
-            "a", LinkTrigger.GOODBYE_RECEIVED, "LINK_END_NOT_LEADER ask b", was_established=False
-        )
+        LinkClosed("a", LinkTrigger.GOODBYE_RECEIVED, "LINK_END_NOT_LEADER ask b", was_established=False)
     ]
     assert link.tick(7.6) == []
     assert link.tick(7.8) == [Dial("a")]
@@ -267,9 +259,7 @@ def test_challenge_resets_the_handshake_timeout() -> None:
     assert link.state is LinkState.LINKED
 
 
-@pytest.mark.parametrize(
-    ("stood_s", "pause_s"), [(MIN_STABLE_LINK_S - 1, 0.25), (MIN_STABLE_LINK_S, 0.125)]
-)
+@pytest.mark.parametrize(("stood_s", "pause_s"), [(MIN_STABLE_LINK_S - 1, 0.25), (MIN_STABLE_LINK_S, 0.125)])
 def test_only_a_stable_link_resets_the_backoff(stood_s: float, pause_s: float) -> None:
     link = dialled()
     link.close_stream(LinkTrigger.STREAM_ENDED, "", 0.0)
@@ -406,9 +396,7 @@ def test_challenge_of_the_wrong_size_closes_the_stream() -> None:
 
 def test_new_timing_triggers_an_immediate_heartbeat_and_then_applies() -> None:
     link = without_heartbeat(linked())
-    timing = nodelink_pb2.HeartbeatTiming(
-        heartbeat_interval=duration(40), silence_limit=duration(60)
-    )
+    timing = nodelink_pb2.HeartbeatTiming(heartbeat_interval=duration(40), silence_limit=duration(60))
     link.receive(frame(heartbeat_timing=timing), 1.0)
     heartbeat = next(link.sendable(1.0))
     assert isinstance(heartbeat, SendHeartbeat)

@@ -20,9 +20,7 @@ def test_inventory_is_produced_even_without_host_information(root: Path) -> None
     host = LinuxHost(root)
     inventory = host.inventory()
     inventory.ClearField("architecture")
-    assert inventory == observation_pb2.Inventory(
-        cpu=observation_pb2.Cpu(), os=observation_pb2.OperatingSystem()
-    )
+    assert inventory == observation_pb2.Inventory(cpu=observation_pb2.Cpu(), os=observation_pb2.OperatingSystem())
     assert host.hardware() is None
     assert host.runtime() == node_pb2.RuntimeState()
     assert host.packages().debian == ()
@@ -68,11 +66,7 @@ def test_memory_kernel_hostname_and_times_are_read(root: Path) -> None:
     assert host.runtime().uptime.ToMilliseconds() == 12_500
     assert (inventory.kernel, inventory.hostname) == ("Linux 6.1.0-18-amd64", "edge-7")
     assert inventory.architecture == "riscv64"
-    assert (inventory.os.id, inventory.os.name, inventory.os.version) == (
-        "debian",
-        "Debian GNU/Linux",
-        "12",
-    )
+    assert (inventory.os.id, inventory.os.name, inventory.os.version) == ("debian", "Debian GNU/Linux", "12")
 
 
 def test_only_physical_devices_are_listed_as_disks(root: Path) -> None:
@@ -83,9 +77,7 @@ def test_only_physical_devices_are_listed_as_disks(root: Path) -> None:
     write(root, "sys/block/nvme0n1/device/model", "Disk 1\n")
     write(root, "sys/block/nvme0n1/device/serial", "S1  \n")
     assert list(LinuxHost(root).inventory().disks) == [
-        observation_pb2.Disk(
-            device="nvme0n1", model="Disk 1", serial="S1", capacity_bytes=1000 * 512
-        )
+        observation_pb2.Disk(device="nvme0n1", model="Disk 1", serial="S1", capacity_bytes=1000 * 512)
     ]
 
 
@@ -113,9 +105,7 @@ def test_only_storage_backed_file_systems_are_listed_without_duplicates(root: Pa
 
 @pytest.mark.parametrize("mount_mode", ["rw", "ro"], ids=["unconfined", "ProtectSystem=strict"])
 @pytest.mark.parametrize("image", ["overlay composefs", "overlay overlay", "ext4 /dev/dm-0"])
-def test_only_writable_file_systems_can_be_nearly_full(
-    root: Path, image: str, mount_mode: str
-) -> None:
+def test_only_writable_file_systems_can_be_nearly_full(root: Path, image: str, mount_mode: str) -> None:
     for directory in ("sysroot", "boot", "var"):
         (root / directory).mkdir()
     mounts = [
@@ -134,9 +124,7 @@ def test_only_writable_file_systems_can_be_nearly_full(
 
 
 @pytest.mark.parametrize("is_confined", [False, True])
-def test_a_file_system_that_an_error_made_read_only_is_still_checked(
-    root: Path, is_confined: bool
-) -> None:
+def test_a_file_system_that_an_error_made_read_only_is_still_checked(root: Path, is_confined: bool) -> None:
     for directory in ("data", "image"):
         (root / directory).mkdir()
     mounts = (
@@ -210,11 +198,7 @@ def test_real_host_is_inspected() -> None:
         pytest.param(["type=Battery scope=System capacity=104"], 100, id="above full"),
         pytest.param(["type=Battery energy_now=30 energy_full=40"], 75, id="by energy"),
         pytest.param(["type=Battery charge_now=10 charge_full=40"], 25, id="by charge"),
-        pytest.param(
-            ["type=Battery capacity=80", "type=Battery scope=Device capacity=5"],
-            80,
-            id="beside a mouse",
-        ),
+        pytest.param(["type=Battery capacity=80", "type=Battery scope=Device capacity=5"], 80, id="beside a mouse"),
         pytest.param(
             [
                 "type=Battery capacity=100 energy_full=24000000",
@@ -230,9 +214,7 @@ def test_real_host_is_inspected() -> None:
         ),
     ],
 )
-def test_only_the_system_battery_is_reported(
-    root: Path, supplies: list[str], battery_pct: int | None
-) -> None:
+def test_only_the_system_battery_is_reported(root: Path, supplies: list[str], battery_pct: int | None) -> None:
     for number, attributes in enumerate(supplies):
         for name, value in (each.split("=") for each in attributes.split()):
             write(root, f"sys/class/power_supply/S{number}/{name}", f"{value}\n")

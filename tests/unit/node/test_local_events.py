@@ -33,9 +33,7 @@ class Desk:
 
     def told(self) -> list[observation_pb2.LocalEvent]:
         """The events that are sent to the controller, in order."""
-        return [
-            report.local_event for report in drained(self.backlog) if report.HasField("local_event")
-        ]
+        return [report.local_event for report in drained(self.backlog) if report.HasField("local_event")]
 
 
 def drained(backlog: Backlog) -> list[nodelink_pb2.Report]:
@@ -64,10 +62,7 @@ def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
     assert [first.sequence, state.sequence, second.sequence] == [1, 2, 3]
     assert first.local_event.text == "first"
     assert first.local_event.event_time.ToMicroseconds() == NOW_US
-    assert (second.local_event.program, dict(second.local_event.values)) == (
-        AGENT,
-        {"version": "1.1"},
-    )
+    assert (second.local_event.program, dict(second.local_event.values)) == (AGENT, {"version": "1.1"})
 
 
 def test_noisy_program_is_rate_limited_and_reported(desk: Desk) -> None:
@@ -134,9 +129,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
         ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "more than 16 values"),
     ],
 )
-def test_invalid_events_are_rejected_without_using_quota(
-    desk: Desk, fields: dict[str, object], problem: str
-) -> None:
+def test_invalid_events_are_rejected_without_using_quota(desk: Desk, fields: dict[str, object], problem: str) -> None:
     with pytest.raises(EventRejected, match=problem):
         desk.events.submit(event(**fields))
     desk.events.report_rejected()

@@ -23,18 +23,14 @@ def send(secrets: NodeSecrets, value: str, *in_use: str) -> str:
     return json.dumps({"password": text})
 
 
-def test_old_secrets_are_dropped_unless_they_are_in_use(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_old_secrets_are_dropped_unless_they_are_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_secrets, "MAX_UNUSED_BYTES", 300)
     secrets = NodeSecrets(tmp_path)
     working = send(secrets, "works")
     failed = [send(secrets, f"fails {number}", working) for number in range(3)]
     assert secrets.decrypt_config(working) == '{"password":"works"}'
     assert secrets.mask("fails 1, fails 2") == "[secret], [secret]"
-    with pytest.raises(
-        SecretNotDelivered, match="from domain zone has not been delivered to this node"
-    ):
+    with pytest.raises(SecretNotDelivered, match="from domain zone has not been delivered to this node"):
         secrets.decrypt_config(failed[0])
 
 

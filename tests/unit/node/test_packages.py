@@ -96,9 +96,7 @@ def test_source_package_has_its_own_version() -> None:
 
 def test_line_endings_and_duplicate_stanzas_are_ignored() -> None:
     doubled = (STATUS + "\n\n" + STATUS).replace("\n", "\r\n")
-    assert parse_dpkg_status(doubled.splitlines(keepends=True)) == parse_dpkg_status(
-        STATUS.splitlines()
-    )
+    assert parse_dpkg_status(doubled.splitlines(keepends=True)) == parse_dpkg_status(STATUS.splitlines())
 
 
 def test_empty_or_unrecognized_file_yields_no_packages() -> None:
@@ -153,6 +151,4 @@ def test_built_using_is_the_source_of_signed_packages_only() -> None:
     assert parse_source(
         "Package: grub-efi-amd64-signed; Version: 1+2.06+13+deb12u1; Built-Using: grub2 (= 2.06-13+deb12u1)"
     ) == ("grub2", "2.06-13+deb12u1")
-    assert parse_source(
-        "Package: oak-static; Source: oak; Version: 1; Built-Using: glibc (= 2.36-9)"
-    ) == ("oak", "")
+    assert parse_source("Package: oak-static; Source: oak; Version: 1; Built-Using: glibc (= 2.36-9)") == ("oak", "")

@@ -86,9 +86,7 @@ async def test_download_resumes_on_the_next_replica(serving: Any, tmp_path: Path
     assert absent.offsets == [0]
 
 
-async def test_partial_download_is_retained_for_the_next_attempt(
-    serving: Any, tmp_path: Path
-) -> None:
+async def test_partial_download_is_retained_for_the_next_attempt(serving: Any, tmp_path: Path) -> None:
     replica = Replica(2 * CHUNK_BYTES)
     addresses = await serving(replica)
     with pytest.raises(PayloadUnavailable, match="no more"):

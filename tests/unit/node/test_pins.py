@@ -28,9 +28,7 @@ def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Pat
     file = tmp_path / "node.pins.toml"
 
     def warnings(by_service: bool = False) -> str:
-        found = find_pin_warnings(
-            tmp_path / "node.toml", replace(settings, use_updater_service=by_service)
-        )
+        found = find_pin_warnings(tmp_path / "node.toml", replace(settings, use_updater_service=by_service))
         return "; ".join(each.message for each in found)
 
     assert warnings() == ""
@@ -38,8 +36,7 @@ def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Pat
     assert "so all releases will be rejected: invalid TOML" in warnings()
     file.write_text(pins(Signer("build").pinned("app")))
     assert warnings() == (
-        f"{file} has no signer for component modem, so its releases are installed without signature "
-        "verification"
+        f"{file} has no signer for component modem, so its releases are installed without signature verification"
     )
     file.chmod(0o666)
     assert "so all releases will be rejected" in warnings(by_service=True)

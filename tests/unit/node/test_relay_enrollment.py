@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
-from souverix.node.relay.enrollment import (
-    MAX_PROXIED,
-    MAX_PROXIED_PER_HOST,
-    ProxySlots,
-)
+from souverix.node.relay.enrollment import MAX_PROXIED, MAX_PROXIED_PER_HOST, ProxySlots
 
 
 async def test_free_slot_goes_to_the_newest_waiting_client() -> None:
@@ -28,8 +24,6 @@ async def test_free_slot_goes_to_the_newest_waiting_client() -> None:
 async def test_one_machine_cannot_occupy_all_slots() -> None:
     places = ProxySlots()
     async with AsyncExitStack() as stack:
-        granted = [
-            await stack.enter_async_context(places.request("greedy")) for _ in range(MAX_PROXIED)
-        ]
+        granted = [await stack.enter_async_context(places.request("greedy")) for _ in range(MAX_PROXIED)]
         assert sum(each.is_set() for each in granted) == MAX_PROXIED_PER_HOST
         assert (await stack.enter_async_context(places.request("other"))).is_set()

@@ -31,9 +31,7 @@ CLOSED = Response(responses={"responses": [{"node": 0, "closed": {}}]})
 
 @pytest.fixture
 def session() -> RelaySession:
-    welcome = relay_pb2.RelayWelcome(
-        max_nodes=10, silence_limit=duration(6.0), heartbeat_interval=duration(5.0)
-    )
+    welcome = relay_pb2.RelayWelcome(max_nodes=10, silence_limit=duration(6.0), heartbeat_interval=duration(5.0))
     return RelaySession(welcome, 0.0)
 
 
@@ -114,9 +112,7 @@ async def pause_s(relay: RelayServer) -> float:
     return float(answer.goodbye.retry_after.ToMilliseconds() / 1000)
 
 
-async def test_agent_backoff_grows_with_outage_length_and_site_size(
-    relay: RelayServer, times_s: list[float]
-) -> None:
+async def test_agent_backoff_grows_with_outage_length_and_site_size(relay: RelayServer, times_s: list[float]) -> None:
     relay.upstream.session = None
     for outage_s, expected_s in ((0.0, 1), (4.0, 1), (30.0, 6), (3600.0, 10)):
         times_s.append(outage_s)
@@ -126,9 +122,7 @@ async def test_agent_backoff_grows_with_outage_length_and_site_size(
     assert (pauses_s[0], pauses_s[-1]) == pytest.approx((1, 3), abs=0.02)
 
 
-async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_one(
-    tmp_path: Path,
-) -> None:
+async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_one(tmp_path: Path) -> None:
     files = laid_out(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
     own = TrustFiles.in_directory(files).read()
     context = Mock(auth_context=lambda: {"x509_pem_cert": [own.leaf.public_bytes(Encoding.PEM)]})
@@ -139,9 +133,7 @@ async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_on
 
     async def requests() -> AsyncIterator[Request]:
         yield Request(hello={"node": "n1", "source": "s1", "oldest_report": 1})
-        yield Request(
-            replay_chunk={"first_sequence": 1, "signature": b"x", "tls_key_hash": b"another"}
-        )
+        yield Request(replay_chunk={"first_sequence": 1, "signature": b"x", "tls_key_hash": b"another"})
 
     assert [each async for each in relay.Connect(requests(), context)]
     relay.flush()

@@ -42,9 +42,7 @@ class Told(AgentStream):
 
 
 def new_session(max_nodes: int = 10) -> RelaySession:
-    welcome = relay_pb2.RelayWelcome(
-        max_nodes=max_nodes, silence_limit=duration(6.0), heartbeat_interval=duration(5.0)
-    )
+    welcome = relay_pb2.RelayWelcome(max_nodes=max_nodes, silence_limit=duration(6.0), heartbeat_interval=duration(5.0))
     return RelaySession(welcome, 0.0)
 
 
@@ -121,10 +119,7 @@ def test_index_is_reused_after_both_sides_close_it() -> None:
     session.close(first)
     session.close(first)
     session.send(first, hello("late"))
-    assert [f.WhichOneof("kind") for f in sent(session)[0].requests.requests] == [
-        "request",
-        "closed",
-    ]
+    assert [f.WhichOneof("kind") for f in sent(session)[0].requests.requests] == ["request", "closed"]
     second = session.open(Told(), hello("b"))
     assert second != first
     session.receive(closed(first), 0.0)
@@ -180,9 +175,7 @@ def test_unanswered_batches_are_discarded() -> None:
     assert passage.heard == [1]
 
 
-@pytest.mark.parametrize(
-    "response", [closed(3), Response(welcome=relay_pb2.RelayWelcome()), Response()]
-)
+@pytest.mark.parametrize("response", [closed(3), Response(welcome=relay_pb2.RelayWelcome()), Response()])
 def test_controller_protocol_violation_closes_the_session(response: Response) -> None:
     with pytest.raises(RelaySessionBroken):
         new_session().receive(response, 0.0)

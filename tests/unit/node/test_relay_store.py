@@ -21,9 +21,7 @@ from tests.small_disk import no_free_space
 from tests.unit.node.made_up import AFTER_TEST
 
 
-def kept(
-    first: int, last: int = 0, *, node: str = "n1", source: str = "s1", time_us: int = 5
-) -> StoredBatch:
+def kept(first: int, last: int = 0, *, node: str = "n1", source: str = "s1", time_us: int = 5) -> StoredBatch:
     reports = [b"report %d" % number for number in range(first, (last or first) + 1)]
     batch = nodelink_pb2.ReplayChunk(number=1, first_sequence=first, reports=reports)
     return StoredBatch(node, source, time_us, batch)
@@ -35,9 +33,7 @@ def database_in(path: Path) -> Database:
     return database
 
 
-def open_store(
-    path: Path, relay: str = "relay-1", max_bytes: int = MAX_BUFFERED_BYTES
-) -> RelayStore:
+def open_store(path: Path, relay: str = "relay-1", max_bytes: int = MAX_BUFFERED_BYTES) -> RelayStore:
     return RelayStore(database_in(path), relay, max_bytes)
 
 

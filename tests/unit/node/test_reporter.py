@@ -45,9 +45,7 @@ class Machine(SyntheticHost):
 
     def runtime(self) -> node_pb2.RuntimeState:
         """See `Host`."""
-        return node_pb2.RuntimeState(
-            uptime=duration(self._clock.monotonic_s - self._begun_s - self.started_s)
-        )
+        return node_pb2.RuntimeState(uptime=duration(self._clock.monotonic_s - self._begun_s - self.started_s))
 
 
 @dataclass
@@ -154,9 +152,7 @@ def test_reboots_and_clock_changes_are_reported(node: Reporting) -> None:
     assert not node.reports()
 
 
-async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(
-    node: Reporting,
-) -> None:
+async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(node: Reporting) -> None:
     reported = []
     for free_pct in (30.1, 29.9, 30.2, 29.5, 29.0, 27.0, 5.1, 4.9, 4.8, 5.2):
         node.machine.free_pct, before = free_pct, node.backlog.waiting
@@ -166,9 +162,7 @@ async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(
     assert reported == [30.1, 29.0, 5.1, 4.9, 5.2]
 
 
-async def test_everything_is_reported_again_when_the_controller_has_lost_reports(
-    node: Reporting,
-) -> None:
+async def test_everything_is_reported_again_when_the_controller_has_lost_reports(node: Reporting) -> None:
     await node.reporter.report_inventory()
     assert node.reports()
     assert not node.reports()
@@ -192,9 +186,7 @@ async def test_report_is_sent_after_a_long_disconnection(node: Reporting) -> Non
     await running
 
 
-async def test_offline_clock_change_is_reported_on_connect(
-    node: Reporting,
-) -> None:
+async def test_offline_clock_change_is_reported_on_connect(node: Reporting) -> None:
     stop = asyncio.Event()
     looking = asyncio.create_task(node.reporter.run(stop, DAY_S))
     await until(lambda: node.states_waiting() == 1, "the first report")
@@ -217,7 +209,4 @@ async def test_new_firmware_is_reported_once_even_across_a_restart(node: Reporti
     await start()
     reports = [node.backlog.next_after(number) for number in range(node.backlog.waiting)]
     [event] = [each.local_event for each in reports if each and each.HasField("local_event")]
-    assert (event.type, dict(event.values)) == (
-        "firmware_updated",
-        {"version": "1.1", "previous_version": "1.0"},
-    )
+    assert (event.type, dict(event.values)) == ("firmware_updated", {"version": "1.1", "previous_version": "1.0"})

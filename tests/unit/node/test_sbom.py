@@ -13,9 +13,7 @@ from souverix.node.host.packages import Blob, DebianPackage, Packages, PythonPac
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1 import observation_pb2
 
-DEBIAN = observation_pb2.OperatingSystem(
-    id="debian", name="Debian GNU/Linux", version="12 (bookworm)"
-)
+DEBIAN = observation_pb2.OperatingSystem(id="debian", name="Debian GNU/Linux", version="12 (bookworm)")
 
 
 def content_of(value: Blob | None) -> str:
@@ -30,8 +28,7 @@ def document_of(value: Blob | None) -> Any:
 
 def test_packages_are_components_with_package_urls() -> None:
     packages = Packages(
-        (DebianPackage("libssl3", "amd64", "3.0.11-1~deb12u2", "openssl"),),
-        (PythonPackage("Foo_Bar", "1.0"),),
+        (DebianPackage("libssl3", "amd64", "3.0.11-1~deb12u2", "openssl"),), (PythonPackage("Foo_Bar", "1.0"),)
     )
 
     document = document_of(build_sbom_blob(packages, DEBIAN))
@@ -48,9 +45,7 @@ def test_sbom_declares_the_package_types_that_it_covers() -> None:
         found = Packages(packages, (PythonPackage("x", "1"),))
         return document_of(build_sbom_blob(found, DEBIAN))["metadata"]["properties"]
 
-    assert covers(DebianPackage("bash", "amd64", "5")) == [
-        {"name": "souverix:covers", "value": "deb"}
-    ]
+    assert covers(DebianPackage("bash", "amd64", "5")) == [{"name": "souverix:covers", "value": "deb"}]
     assert covers() == [{"name": "souverix:covers", "value": ""}]
 
 
@@ -74,10 +69,7 @@ def test_sbom_of_this_host_is_strictly_valid() -> None:
     value = build_sbom_blob(host.packages(), host.inventory().os)
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(content_of(value)) is None
     assert value is not None
-    assert (value.reference.name, value.reference.media_type) == (
-        "sbom",
-        "application/vnd.cyclonedx+json",
-    )
+    assert (value.reference.name, value.reference.media_type) == ("sbom", "application/vnd.cyclonedx+json")
 
 
 def test_hosts_with_the_same_packages_have_the_same_document() -> None:

@@ -20,9 +20,7 @@ def test_loopback_address_is_allowed_without_tls(address: str) -> None:
     assert loaded(controllers=(address,)).controllers == (address,)
 
 
-@pytest.mark.parametrize(
-    "address", ["10.0.0.5:7443", "controller.example:7443", "[2001:db8::1]:1", "0.0.0.0:7"]
-)
+@pytest.mark.parametrize("address", ["10.0.0.5:7443", "controller.example:7443", "[2001:db8::1]:1", "0.0.0.0:7"])
 def test_remote_address_requires_tls(address: str) -> None:
     assert loaded(controllers=(address,), tls="tls").controllers == (address,)
     with pytest.raises(SettingsInvalid, match="Provide a certificate"):
@@ -32,9 +30,7 @@ def test_remote_address_requires_tls(address: str) -> None:
 
 
 def test_missing_setting_is_reported_with_its_option() -> None:
-    with pytest.raises(
-        SettingsInvalid, match=r"controllers .* pass --controller or set `controllers`"
-    ):
+    with pytest.raises(SettingsInvalid, match=r"controllers .* pass --controller or set `controllers`"):
         loaded()
 
 
@@ -76,9 +72,7 @@ def test_command_line_overrides_the_file(tmp_path: Path) -> None:
         ("= 1", "is not valid TOML"),
     ],
 )
-def test_invalid_file_is_reported_with_the_offending_setting(
-    tmp_path: Path, text: str, cause: str
-) -> None:
+def test_invalid_file_is_reported_with_the_offending_setting(tmp_path: Path, text: str, cause: str) -> None:
     file = tmp_path / "node.toml"
     file.write_text(text)
     with pytest.raises(SettingsInvalid, match=rf"node\.toml: .*{cause}"):

@@ -72,9 +72,7 @@ def test_small_writes_succeed_on_a_full_disk(tmp_path: Path) -> None:
     state.close()
 
 
-async def test_directory_is_opened_once_the_disk_is_writable(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_directory_is_opened_once_the_disk_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(statedir, "OPEN_RETRY_S", 0.01)
     tries = iter([DiskUnwritable("full"), DiskUnwritable("full"), None])
 

@@ -23,9 +23,7 @@ def frame(version: int) -> action_pb2.ResolvedConfig:
     return action_pb2.ResolvedConfig(components={"app": part})
 
 
-async def test_update_preempts_prefetch_and_only_one_upcoming_version_is_retained(
-    tmp_path: Path,
-) -> None:
+async def test_update_preempts_prefetch_and_only_one_upcoming_version_is_retained(tmp_path: Path) -> None:
     components = Components(tmp_path, {"app": ComponentSettings(updater="files")})
     directory, stop, arrived = components.payload_directory("app"), asyncio.Event(), asyncio.Event()
     directory.mkdir(parents=True)

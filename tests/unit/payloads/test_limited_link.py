@@ -46,9 +46,7 @@ async def test_daily_quota_survives_restarts(tmp_path: Path) -> None:
 
 
 async def test_no_delta_is_requested_over_a_closed_link(tmp_path: Path) -> None:
-    source, find_delta, _ = apply_link_limits(
-        three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path
-    )
+    source, find_delta, _ = apply_link_limits(three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path)
     assert await find_delta(DIGEST, []) is None
     assert [piece async for piece in source(DIGEST, 0)]
     with pytest.raises(PayloadPostponed, match="has been reached"):
@@ -71,9 +69,7 @@ async def test_usage_is_not_recorded_without_limits(tmp_path: Path) -> None:
     assert not (tmp_path / FILE_NAME).exists()
 
 
-@pytest.mark.parametrize(
-    "content", ["", "[]", "{}", '{"day": 1, "carried_bytes": [], "waits": ""}']
-)
+@pytest.mark.parametrize("content", ["", "[]", "{}", '{"day": 1, "carried_bytes": [], "waits": ""}'])
 def test_corrupt_usage_file_is_ignored(tmp_path: Path, content: str) -> None:
     (tmp_path / FILE_NAME).write_text(content)
     assert read_usage(tmp_path).carried_bytes == 0

@@ -57,9 +57,7 @@ def test_window_keeps_its_local_time_across_daylight_saving_changes() -> None:
         ("01:00-05:00 Asia/Tokyo", 10, "23 17:00", "2026-12-25T01:00+09:00"),
     ],
 )
-def test_exhausted_quota_waits_for_the_next_day(
-    window: str, used_mib: int, now: str, until: str
-) -> None:
+def test_exhausted_quota_waits_for_the_next_day(window: str, used_mib: int, now: str, until: str) -> None:
     limits = LinkLimits(max_mib_per_day=10, window=window)
     budget = LinkBudget(limits, "2026-12-24", used_mib * MIB)
     assert budget.blocker(at(now)).rpartition("postponed until ")[2] == until

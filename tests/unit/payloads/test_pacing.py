@@ -36,12 +36,7 @@ def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[
 
 @pytest.mark.parametrize(
     ("bytes_per_s", "round_trip_s", "chunk_bytes"),
-    [
-        (4_000, 0.6, MIN_CHUNK_BYTES),
-        (32_000, 5.0, 8_192),
-        (100e6, 0.001, CHUNK_BYTES),
-        (5e6, 0.6, CHUNK_BYTES),
-    ],
+    [(4_000, 0.6, MIN_CHUNK_BYTES), (32_000, 5.0, 8_192), (100e6, 0.001, CHUNK_BYTES), (5e6, 0.6, CHUNK_BYTES)],
 )
 def test_download_saturates_the_link_without_filling_the_queue(
     bytes_per_s: float, round_trip_s: float, chunk_bytes: int
@@ -64,9 +59,7 @@ async def whole(content: bytes) -> PayloadChunks:
 
 
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(0, 20_000)), max_size=8))
-async def test_sender_respects_flow_control_credit_and_preserves_data(
-    steps: list[tuple[int, int]],
-) -> None:
+async def test_sender_respects_flow_control_credit_and_preserves_data(steps: list[tuple[int, int]]) -> None:
     content, got, end = bytes(range(250)) * 120, b"", 0
 
     async def grants() -> AsyncIterator[Grant]:

@@ -12,12 +12,7 @@ from typing import BinaryIO
 
 import pytest
 
-from souverix.payloads.errors import (
-    InsufficientSpace,
-    PayloadCorrupt,
-    PayloadNotFound,
-    PayloadUnavailable,
-)
+from souverix.payloads.errors import InsufficientSpace, PayloadCorrupt, PayloadNotFound, PayloadUnavailable
 from souverix.payloads.files import (
     CHUNK_BYTES,
     RESERVED_BYTES,
@@ -96,9 +91,7 @@ async def test_partial_payload_is_forwarded_while_it_downloads(tmp_path: Path) -
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
 
 
-async def test_interrupted_download_resumes_even_after_a_restart(
-    tmp_path: Path,
-) -> None:
+async def test_interrupted_download_resumes_even_after_a_restart(tmp_path: Path) -> None:
     parent = Parent()
     parent.stop_at = 2 * CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
@@ -113,9 +106,7 @@ async def test_interrupted_download_resumes_even_after_a_restart(
     assert parent.sent_bytes == len(CONTENT)
 
 
-async def test_content_with_the_wrong_digest_is_rejected_and_downloaded_again(
-    tmp_path: Path,
-) -> None:
+async def test_content_with_the_wrong_digest_is_rejected_and_downloaded_again(tmp_path: Path) -> None:
     tampered = bytearray(CONTENT)
     tampered[5] ^= 1
     parent = Parent(bytes(tampered))
@@ -150,9 +141,7 @@ async def test_file_corrupted_on_disk_is_downloaded_again(tmp_path: Path) -> Non
     assert await read(payloads) == CONTENT
 
 
-async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained(
-    tmp_path: Path,
-) -> None:
+async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained(tmp_path: Path) -> None:
     kept, old, used, new = (Parent(bytes([n]) * 1000) for n in range(4))
     digests = [sha256_digest(each.content) for each in (kept, old, used, new)]
     await payloads_in(tmp_path, None, 3000).store_upload(digests[0], kept.send)
@@ -183,13 +172,9 @@ async def test_payload_needed_for_rollback_is_not_evicted(tmp_path: Path) -> Non
         await payloads.store_upload(sha256_digest(too_large.content), too_large.send)
 
 
-async def test_payload_cannot_use_up_all_free_disk_space(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_payload_cannot_use_up_all_free_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = namedtuple("usage", "free")
-    monkeypatch.setattr(
-        "souverix.payloads.files.shutil.disk_usage", lambda _: usage(RESERVED_BYTES + 1000)
-    )
+    monkeypatch.setattr("souverix.payloads.files.shutil.disk_usage", lambda _: usage(RESERVED_BYTES + 1000))
     parent = Parent()
     payloads = payloads_in(tmp_path, parent)
     with pytest.raises(InsufficientSpace, match="reserved for other data"):

@@ -46,9 +46,7 @@ class Subject:
         self.key: Any = key or ec.generate_private_key(ec.SECP256R1())
         issuer = issuer or self
         start, end = (NOW + timedelta(days=offset) for offset in days)
-        builder = x509.CertificateBuilder(
-            issuer.name, self.name, self.key.public_key(), 1, start, end
-        )
+        builder = x509.CertificateBuilder(issuer.name, self.name, self.key.public_key(), 1, start, end)
         for extension in filter(None, (*critical, *noncritical)):
             builder = builder.add_extension(extension, critical=extension in critical)
         is_ecdsa = isinstance(issuer.key, ec.EllipticCurvePrivateKey)
@@ -154,9 +152,7 @@ def test_name_constraints(name: x509.GeneralName, subtree: x509.GeneralName, rel
 
 def test_name_constraints_do_not_apply_to_the_ca_that_has_them() -> None:
     constraints = x509.NameConstraints([DNSName("a.example")], None)
-    ca = Subject(
-        "CN=ca", ROOT, [CA, constraints, x509.SubjectAlternativeName([DNSName("b.example")])]
-    )
+    ca = Subject("CN=ca", ROOT, [CA, constraints, x509.SubjectAlternativeName([DNSName("b.example")])])
     assert not find_rejection(Subject("CN=signer", ca), ca)
 
 
@@ -215,9 +211,7 @@ def generate_subject(random: Random, name: str, issuer: Subject | None, *, is_ca
 def find_oracle_rejection(leaf: Subject, *intermediates: Subject, root: Subject) -> str:
     policy = verification.PolicyBuilder().store(verification.Store([root.certificate])).time(NOW)
     try:
-        policy.build_client_verifier().verify(
-            leaf.certificate, [ca.certificate for ca in intermediates]
-        )
+        policy.build_client_verifier().verify(leaf.certificate, [ca.certificate for ca in intermediates])
     except verification.VerificationError as error:
         return str(error)
     return ""

@@ -19,8 +19,7 @@ def test_remote_addresses_are_not_loopback(address: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text",
-    ["", "localhost", ":1", "a:", "a:0", "a:x", "a:²", "a:65536", "a b:1", "a:" + 5000 * "9"],
+    "text", ["", "localhost", ":1", "a:", "a:0", "a:x", "a:²", "a:65536", "a b:1", "a:" + 5000 * "9"]
 )
 def test_invalid_addresses_are_rejected(text: str) -> None:
     assert parse_host(text) == ""

@@ -8,14 +8,7 @@ from typing import Annotated
 
 import pytest
 
-from souverix.settings.declaration import (
-    COERCE_TO_STRING,
-    above_zero,
-    at_least,
-    from_table,
-    max_entries,
-    one_of,
-)
+from souverix.settings.declaration import COERCE_TO_STRING, above_zero, at_least, from_table, max_entries, one_of
 
 
 @dataclass(frozen=True)
@@ -100,9 +93,7 @@ def test_invalid_value_is_rejected_with_its_location(table: dict[str, object], s
     assert says in str(refused.value)
 
 
-@pytest.mark.parametrize(
-    ("length", "shown"), [(78, r"'x{78}'"), (200, r"'x{79}\.\.\. \(truncated\)")]
-)
+@pytest.mark.parametrize(("length", "shown"), [(78, r"'x{78}'"), (200, r"'x{79}\.\.\. \(truncated\)")])
 def test_error_marks_a_truncated_value(length: int, shown: str) -> None:
     with pytest.raises(ValueError, match=f"is {shown}, but must be"):
         from_table(Room, {"name": "a", "doors": "x" * length})

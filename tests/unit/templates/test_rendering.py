@@ -12,9 +12,7 @@ from tests.unit.templates.sample_values import VALUES
 
 
 def filled(source: str) -> dict[str, Any]:
-    return render_templates(
-        {"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}, "node": {"id": "n1"}}
-    )
+    return render_templates({"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}, "node": {"id": "n1"}})
 
 
 @pytest.mark.parametrize(

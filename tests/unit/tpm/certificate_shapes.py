@@ -96,8 +96,6 @@ class Certified:
             self.public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
             encode(0xA3, sequence(*extensions)),
         )
-        signature = issuer.key.sign(
-            self.signed_data, ec.ECDSA(hashes.SHA1() if uses_sha1 else hashes.SHA256())
-        )
+        signature = issuer.key.sign(self.signed_data, ec.ECDSA(hashes.SHA1() if uses_sha1 else hashes.SHA256()))
         self.der = sequence(self.signed_data, algorithm, encode(3, b"\0", signature))
         self.pem = ssl.DER_cert_to_PEM_cert(self.der)

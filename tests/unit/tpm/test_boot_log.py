@@ -26,17 +26,7 @@ from souverix.tpm.efi_programs import authenticode_digest
 from souverix.trust.agent_proofs import QUOTED_PCRS, extend_register
 from souverix.v1.attestation_pb2 import SECURE_BOOT_STATE_OFF, SECURE_BOOT_STATE_ON
 from tests.unit.tpm.real_boots import read_boot
-from tools.lab.boot import (
-    EV_IPL,
-    KERNEL,
-    Event,
-    boot_events,
-    efi_image,
-    event,
-    log_of,
-    secure_boot_event,
-    started,
-)
+from tools.lab.boot import EV_IPL, KERNEL, Event, boot_events, efi_image, event, log_of, secure_boot_event, started
 
 EVENTS = boot_events()
 LOG = log_of(EVENTS)
@@ -44,9 +34,7 @@ ON, OFF = secure_boot_event(is_on=True), secure_boot_event(is_on=False)
 
 
 def pcrs_of(events: Sequence[Event]) -> list[bytes]:
-    return [
-        extend_register(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS
-    ]
+    return [extend_register(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS]
 
 
 def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
@@ -103,20 +91,14 @@ def test_unlogged_linux_and_late_firmware_measurements_are_tolerated() -> None:
     systemd = [event(pcr, EV_IPL, b"os-separator") for pcr in (*range(8), 9)]
     measured = [*EVENTS, *systemd, event(9, EV_IPL, b"nvpcr-separator")]
     assert re.match("MATCHES: .* does not match PCR 9,", told(LOG, measured))
-    assert re.match(
-        "MATCHES: .* two ExitBootServices events are missing", told(log_of(EVENTS[:-2]), measured)
-    )
+    assert re.match("MATCHES: .* two ExitBootServices events are missing", told(log_of(EVENTS[:-2]), measured))
     assert told(LOG, [*EVENTS, started("other"), *systemd]).startswith("CHANGED")
 
 
 def test_a_log_with_two_banks_and_a_startup_locality_is_replayed() -> None:
     spec = b"Spec ID Event03\0" + struct.pack("<8xI4HB", 2, 4, 20, 11, 32, 0)
     log = struct.pack("<II20xI", 0, EV_NO_ACTION, len(spec)) + spec
-    for pcr, type, digest, data in (
-        Event(0, EV_NO_ACTION, b"", b"StartupLocality\0\3"),
-        EVENTS[0],
-        ON,
-    ):
+    for pcr, type, digest, data in (Event(0, EV_NO_ACTION, b"", b"StartupLocality\0\3"), EVENTS[0], ON):
         log += struct.pack("<IIIH20xH32sI", pcr, type, 2, 4, 11, digest, len(data)) + data
     first = hashlib.sha256((3).to_bytes(32) + EVENTS[0].digest).digest()
     boot = replay(log, [first, *pcrs_of([ON])[1:]])
@@ -127,9 +109,7 @@ def test_pcr_0_starts_at_4_after_a_hardware_measurement() -> None:
     """`binary_measurements_hcrtm` in tpm2-tss 506c5e6d has EV_EFI_HCRTM_EVENT, but no StartupLocality event."""
     hcrtm = event(0, 0x80000010, b"HCRTM", b"boot block")
     first = hashlib.sha256((4).to_bytes(32) + hcrtm.digest).digest()
-    assert replay(log_of([hcrtm, ON]), [first, *pcrs_of([ON])[1:]]).matching_pcrs == list(
-        QUOTED_PCRS
-    )
+    assert replay(log_of([hcrtm, ON]), [first, *pcrs_of([ON])[1:]]).matching_pcrs == list(QUOTED_PCRS)
 
 
 def test_mismatch_in_another_firmware_pcr_is_only_reported() -> None:
@@ -171,11 +151,7 @@ def test_tampered_real_log_proves_nothing_about_the_affected_pcr(name: str) -> N
 
 
 def test_forged_program_paths_are_sanitized_and_bounded() -> None:
-    events = [
-        started("\x1b[2J\n)"),
-        started("x" * 400),
-        started("empty nodes")._replace(data=bytes(64)),
-    ]
+    events = [started("\x1b[2J\n)"), started("x" * 400), started("empty nodes")._replace(data=bytes(64))]
     boot = replay(log_of(events), pcrs_of(events))
     paths = [boot.unverified_paths.get(program) for program in boot.programs]
     assert paths == [r"\EFI\linux\??2J??", "x" * MAX_PATH_CHARACTERS, None]
@@ -187,16 +163,11 @@ def test_forged_program_paths_are_sanitized_and_bounded() -> None:
         ([*swapped(ON, OFF), ON], SECURE_BOOT_STATE_OFF),
         (swapped(ON, OFF._replace(type=EV_IPL, data=ON.data)), SECURE_BOOT_STATE_OFF),
         ([*(each._replace(type=EV_IPL) for each in swapped(ON)), ON], 0),
-        (
-            [*EVENTS, event(7, EV_IPL, variable_data(SHIM_VARIABLE, "MokSBState", b"\1"))],
-            SECURE_BOOT_STATE_OFF,
-        ),
+        ([*EVENTS, event(7, EV_IPL, variable_data(SHIM_VARIABLE, "MokSBState", b"\1"))], SECURE_BOOT_STATE_OFF),
     ],
     ids=["appended", "relabelled", "hidden separator", "shim checks nothing"],
 )
-def test_secure_boot_state_comes_only_from_the_firmware_digest(
-    events: list[Event], expected: int
-) -> None:
+def test_secure_boot_state_comes_only_from_the_firmware_digest(events: list[Event], expected: int) -> None:
     assert told(log_of(events), events).startswith("MATCHES")
     assert replay(log_of(events), pcrs_of(events)).secure_boot == expected
 

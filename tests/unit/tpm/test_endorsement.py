@@ -55,11 +55,7 @@ SERVER_USAGE = extended_usage("1.3.6.1.5.5.7.3.1")
 UNKNOWN_EXTENSION = extension("2.999.2", NULL)
 
 
-def verify(
-    leaf: Certified,
-    trusted: Sequence[Certified] = (FACTORY, ROOT),
-    in_tpm: Sequence[Certified] = (),
-) -> str:
+def verify(leaf: Certified, trusted: Sequence[Certified] = (FACTORY, ROOT), in_tpm: Sequence[Certified] = ()) -> str:
     """Returns the name of the root CA. Every certificate from the TPM is followed by padding."""
     cas = ManufacturerCas("".join(ca.pem for ca in trusted))
     certificate = parse_endorsement_certificate(leaf.der + b"\xff\xff", leaf.public_key)
@@ -86,9 +82,7 @@ def test_intel_certificate_encodes_default_values() -> None:
     """Source: tpm2-tss pull request 2943. asn1crypto 1.5.1 would re-encode the one whose length ends in 0x80."""
     extensions = [basic_constraints(FALSE), extended_usage(ENDORSEMENT_USAGE, critical=FALSE)]
     leaf = Certified("tpm", FACTORY, [*extensions, filler(256)])
-    longer_leaf = Certified(
-        "tpm", FACTORY, [*extensions, filler(256 + 0x384 - len(leaf.signed_data))]
-    )
+    longer_leaf = Certified("tpm", FACTORY, [*extensions, filler(256 + 0x384 - len(leaf.signed_data))])
     assert longer_leaf.signed_data.startswith(b"\x30\x82\x03\x80")
     assert verify(leaf) == verify(longer_leaf) == "CN=root"
 
@@ -99,11 +93,7 @@ def test_intel_stores_three_intermediates_in_the_tpm() -> None:
     kernel = Certified("Kernel", rom)
     ptt = Certified("PTT", kernel)
     leaf = Certified("tpm", ptt, EK)
-    assert (
-        verify(leaf, in_tpm=[ptt, kernel, rom])
-        == verify(leaf, in_tpm=[rom, ptt, ROOT, kernel])
-        == "CN=root"
-    )
+    assert verify(leaf, in_tpm=[ptt, kernel, rom]) == verify(leaf, in_tpm=[rom, ptt, ROOT, kernel]) == "CN=root"
     with pytest.raises(CertificateError, match="issuer 'CN=ROM' is not among the trusted"):
         verify(leaf, in_tpm=[ptt, kernel])
 
@@ -129,16 +119,10 @@ def test_google_cloud_certificate_has_no_extended_key_usage() -> None:
 
 def test_renewed_root_is_preferred_to_its_expired_certificate() -> None:
     expired_root = Certified("root", key=ROOT.key, years=(2010, 2020))
-    assert (
-        verify(TPM, [expired_root, ROOT, FACTORY])
-        == verify(TPM, [ROOT, expired_root, FACTORY])
-        == "CN=root"
-    )
+    assert verify(TPM, [expired_root, ROOT, FACTORY]) == verify(TPM, [ROOT, expired_root, FACTORY]) == "CN=root"
 
 
-@pytest.mark.parametrize(
-    "scheme", [padding.PKCS1v15(), padding.PSS(padding.MGF1(hashes.SHA384()), 48)]
-)
+@pytest.mark.parametrize("scheme", [padding.PKCS1v15(), padding.PSS(padding.MGF1(hashes.SHA384()), 48)])
 def test_rsa_signatures_are_verified(scheme: padding.PKCS1v15 | padding.PSS) -> None:
     key, name = rsa.generate_private_key(65537, 2048), x509.Name.from_rfc4514_string("CN=root")
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, NOW, NOW)
@@ -170,10 +154,7 @@ def test_rsa_signatures_are_verified(scheme: padding.PKCS1v15 | padding.PSS) -> 
         (Certified("attestation key", FACTORY, [SIGNING]), "key usage"),
         (Certified("attestation key", FACTORY, [SIGNING, ENDORSEMENT]), "key usage"),
         (Certified("no usage", FACTORY, [basic_constraints()]), "key usage"),
-        (
-            Certified("client", FACTORY, [KEY_AGREEMENT, extended_usage("1.3.6.1.5.5.7.3.2")]),
-            "key usage",
-        ),
+        (Certified("client", FACTORY, [KEY_AGREEMENT, extended_usage("1.3.6.1.5.5.7.3.2")]), "key usage"),
         (FACTORY, "key usage"),
     ],
 )
@@ -191,10 +172,7 @@ def test_invalid_certificate_is_rejected_with_the_reason(leaf: Certified, reason
         (TPM, "'CN=tpm' is not allowed to sign"),
         (Certified("ca", ROOT, [filler(1)]), "'CN=ca' is not allowed to sign"),
         (Certified("ca", ROOT, [basic_constraints(FALSE)]), "'CN=ca' is not allowed to sign"),
-        (
-            Certified("ca", ROOT, [basic_constraints(TRUE), SIGNING]),
-            "'CN=ca' is not allowed to sign",
-        ),
+        (Certified("ca", ROOT, [basic_constraints(TRUE), SIGNING]), "'CN=ca' is not allowed to sign"),
         (Certified("ca", FACTORY), "path length limit of CA 'CN=factory'"),
         (Certified("ca", ROOT, years=(2020, 2029)), "CA 'CN=ca' expired"),
         (Certified("ca", ROOT, uses_sha1=True), "CA 'CN=ca' is signed with SHA-1"),

@@ -32,8 +32,7 @@ from souverix.tpm.templates import ENDORSEMENT_PROFILES, PARENT, key_template
 KEY = ec.derive_private_key(7, ec.SECP256R1())
 PUBLICS = {
     kind: Public.parse(
-        (PARENT if kind is KeyKind.ENDORSEMENT else key_template(kind))[:-4]
-        + pack_ecc_point(KEY.public_key())
+        (PARENT if kind is KeyKind.ENDORSEMENT else key_template(kind))[:-4] + pack_ecc_point(KEY.public_key())
     )
     for kind in KeyKind
 }
@@ -51,20 +50,14 @@ ATTEST = (
 
 def signature_of(data: bytes) -> bytes:
     r, s = decode_dss_signature(KEY.sign(data, ec.ECDSA(hashes.SHA256())))
-    return (
-        pack_uint16(ECDSA, HASH_IDS["sha256"])
-        + pack_tpm2b(r.to_bytes(32))
-        + pack_tpm2b(s.to_bytes(32))
-    )
+    return pack_uint16(ECDSA, HASH_IDS["sha256"]) + pack_tpm2b(r.to_bytes(32)) + pack_tpm2b(s.to_bytes(32))
 
 
 def changed(data: bytes) -> st.SearchStrategy[bytes]:
     """The data with a few bytes overwritten or added, or cut short."""
     offsets = st.integers(0, len(data))
     overwritten = st.builds(
-        lambda at, new: data[:at] + new + data[at + len(new) :],
-        offsets,
-        st.binary(min_size=1, max_size=3),
+        lambda at, new: data[:at] + new + data[at + len(new) :], offsets, st.binary(min_size=1, max_size=3)
     )
     return (overwritten | offsets.map(lambda at: data[:at])).filter(lambda each: each != data)
 
@@ -104,8 +97,6 @@ def test_duplicate_selection_cannot_hide_a_pcr_bank() -> None:
 @pytest.mark.parametrize("kind", KeyKind)
 def test_every_required_key_attribute_is_checked(kind: KeyKind) -> None:
     public = PUBLICS[kind].require_kind(kind)
-    for attribute in (
-        FIXED_KEY_ATTRIBUTES | Attribute.RESTRICTED | Attribute.SIGN | Attribute.DECRYPT
-    ):
+    for attribute in FIXED_KEY_ATTRIBUTES | Attribute.RESTRICTED | Attribute.SIGN | Attribute.DECRYPT:
         with pytest.raises(StructureError):
             replace(public, attributes=public.attributes ^ attribute).require_kind(kind)

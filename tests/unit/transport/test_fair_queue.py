@@ -22,9 +22,7 @@ def test_busy_stream_does_not_starve_others() -> None:
 
 
 @given(st.lists(st.builds(frame, st.integers(0, 3), st.integers(0, 300))))
-def test_batches_are_bounded_and_keep_the_order_of_each_stream(
-    frames: list[RelayedRequest],
-) -> None:
+def test_batches_are_bounded_and_keep_the_order_of_each_stream(frames: list[RelayedRequest]) -> None:
     queue: FairQueue[RelayedRequest] = FairQueue()
     for each in frames:
         queue.put(each)

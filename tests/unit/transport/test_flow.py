@@ -12,13 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Report, Resumption
-from souverix.transport.flow import (
-    FRAGMENT_LIMIT_BYTES,
-    SLACK_BYTES,
-    Flow,
-    build_resumption,
-    new_reassembler,
-)
+from souverix.transport.flow import FRAGMENT_LIMIT_BYTES, SLACK_BYTES, Flow, build_resumption, new_reassembler
 from souverix.transport.fragments import Fragmenter, FragmentError
 from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
 from tests.components import running_app
@@ -32,9 +26,7 @@ def noise(size_bytes: int) -> str:
 
 def command(size_bytes: int, attempt: int = 1) -> ConnectResponse:
     action = {"ping": {"payload": noise(size_bytes)}}
-    return ConnectResponse(
-        fence={"fencing_token": attempt}, command={"action": action, "attempt": attempt}
-    )
+    return ConnectResponse(fence={"fencing_token": attempt}, command={"action": action, "attempt": attempt})
 
 
 class Peers:
@@ -57,9 +49,7 @@ class Peers:
         while message is not None:
             assert message.ByteSize() < FRAGMENT_LIMIT_BYTES + SLACK_BYTES + 100
             self.sent_bytes += message.ByteSize()
-            yield self.receiver.receive(
-                self.frame_type.FromString(message.SerializeToString()), 0.0
-            )
+            yield self.receiver.receive(self.frame_type.FromString(message.SerializeToString()), 0.0)
             if (receipt := self.receiver.next_frame(0.0)) is not None:
                 self.sender.receive(receipt, 0.0)
             message = self.sender.next_frame(0.0)
@@ -72,15 +62,11 @@ def without_transport(frame: Any) -> Any:
 
 
 @given(
-    sizes=st.lists(
-        st.sampled_from([10, 5_000, 9_000, 20_000, 21_000, 22_000, 60_000, 61_000]), max_size=12
-    ),
+    sizes=st.lists(st.sampled_from([10, 5_000, 9_000, 20_000, 21_000, 22_000, 60_000, 61_000]), max_size=12),
     cuts=st.sets(st.integers(0, 40)),
     repeats=st.booleans(),
 )
-def test_frames_arrive_intact_and_in_order_across_disconnects(
-    sizes: list[int], cuts: set[int], repeats: bool
-) -> None:
+def test_frames_arrive_intact_and_in_order_across_disconnects(sizes: list[int], cuts: set[int], repeats: bool) -> None:
     peers, waiting, step = Peers(), deque(sizes), 0
     while waiting:
         attempt = step

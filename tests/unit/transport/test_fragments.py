@@ -10,12 +10,9 @@ from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Re
 
 
 @given(
-    st.binary(min_size=1, max_size=300),
-    st.lists(st.tuples(st.integers(1, 40), st.booleans()), min_size=1, max_size=20),
+    st.binary(min_size=1, max_size=300), st.lists(st.tuples(st.integers(1, 40), st.booleans()), min_size=1, max_size=20)
 )
-def test_each_byte_arrives_once_after_a_disconnect_at_any_offset(
-    message: bytes, steps: list[tuple[int, bool]]
-) -> None:
+def test_each_byte_arrives_once_after_a_disconnect_at_any_offset(message: bytes, steps: list[tuple[int, bool]]) -> None:
     sender, receiver = Fragmenter(message), Reassembler(300, 1, 300)
     arrived_bytes, whole = 0, None
     for size, is_cut in [*steps, (300, False)]:
@@ -34,10 +31,7 @@ def test_fragments_can_be_interleaved_and_duplicated() -> None:
     one, other, receiver = Fragmenter(b"abcd"), Fragmenter(b"wxyz"), Reassembler(4, 2, 8)
     first = one.next_fragment(2)
     assert [receiver.add(each) for each in (first, other.next_fragment(2), first)] == [None] * 3
-    assert [receiver.add(one.next_fragment(2)), receiver.add(other.next_fragment(2))] == [
-        b"abcd",
-        b"wxyz",
-    ]
+    assert [receiver.add(one.next_fragment(2)), receiver.add(other.next_fragment(2))] == [b"abcd", b"wxyz"]
 
 
 @pytest.mark.parametrize(("max_messages", "max_bytes"), [(2, 100), (100, 10)])

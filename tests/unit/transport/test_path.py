@@ -7,12 +7,7 @@ from itertools import product
 
 import pytest
 
-from souverix.transport.path import (
-    INITIAL_WINDOW_BYTES,
-    MAX_SILENCE_S,
-    PathEstimate,
-    SendWindow,
-)
+from souverix.transport.path import INITIAL_WINDOW_BYTES, MAX_SILENCE_S, PathEstimate, SendWindow
 
 
 class Line:
@@ -45,9 +40,7 @@ FAST, THIN, FAR = (10_000, 0.01), (32, 0.6), (256, 5.0)
 PATHS = [(8, 0.1), THIN, FAR, (32, 5.0), FAST]
 
 
-@pytest.mark.parametrize(
-    ("earlier", "path"), [*product([None, FAST, THIN], PATHS), (None, (10_000, 0.6))]
-)
+@pytest.mark.parametrize(("earlier", "path"), [*product([None, FAST, THIN], PATHS), (None, (10_000, 0.6))])
 def test_the_window_fills_the_path_and_keeps_the_queue_short(
     earlier: tuple[float, float] | None, path: tuple[float, float]
 ) -> None:

@@ -42,21 +42,12 @@ def test_the_messages_are_as_documented() -> None:
         encryption_key={"public_key": KEY, "signature": b"s", "certificates": [b"1", b"2"]},
     )
     assert proof_attachments(proof) == parts(b"c", b"v", KEY, b"s", b"1", b"2")
-    assert build_key_binding_message(*SPEAKER, KEY, NONCE) == (
-        b"souverix.voucher.v1\0" + attester + parts(KEY) + NONCE
-    )
-    assert replay_end_message(b"t", 7, 2, HEAD) == (
-        b"souverix.replay-end.v1\0" + parts(b"t", b"7", b"2") + HEAD
-    )
+    assert build_key_binding_message(*SPEAKER, KEY, NONCE) == (b"souverix.voucher.v1\0" + attester + parts(KEY) + NONCE)
+    assert replay_end_message(b"t", 7, 2, HEAD) == (b"souverix.replay-end.v1\0" + parts(b"t", b"7", b"2") + HEAD)
     assert custody_message(7, HEAD) == b"souverix.custody.v1\0" + parts(b"7") + HEAD
-    assert (
-        build_signed_frame_message(b"t", 3, b"frame")
-        == b"souverix.said.v2\0" + parts(b"t", b"3") + b"frame"
-    )
+    assert build_signed_frame_message(b"t", 3, b"frame") == b"souverix.said.v2\0" + parts(b"t", b"3") + b"frame"
     assert statement_message(statement(), SPEAKER) == (
-        b"souverix.attestation.v1\0"
-        + attester
-        + parts(b"ed25519", KEY, NONCE, b"1800000000.5", b"a", HEAD, b"1", b"x")
+        b"souverix.attestation.v1\0" + attester + parts(b"ed25519", KEY, NONCE, b"1800000000.5", b"a", HEAD, b"1", b"x")
     )
 
 

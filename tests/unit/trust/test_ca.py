@@ -29,9 +29,7 @@ def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
-def test_controller_certificate_has_the_domain_name_and_the_requested_sans(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_controller_certificate_has_the_domain_name_and_the_requested_sans(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     below = f"c1.edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
     leaf = zone.issue(
@@ -50,9 +48,7 @@ def test_controller_certificate_has_the_domain_name_and_the_requested_sans(
     assert set(usages) == {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}
 
 
-def test_ca_cannot_issue_server_names_outside_its_domain(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_ca_cannot_issue_server_names_outside_its_domain(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     for name in (f"region-a.global.{TRUST_DOMAIN}", f"edge-zone-a2.region-a.global.{TRUST_DOMAIN}"):
         with pytest.raises(NameInvalid, match="may issue server names only under"):
@@ -65,39 +61,25 @@ def test_ca_cannot_issue_server_names_outside_its_domain(
             )
 
 
-def test_custom_dns_names_must_be_permitted_by_every_ca_in_the_chain(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_custom_dns_names_must_be_permitted_by_every_ca_in_the_chain(certificate_tree: CertificateTree) -> None:
     at = certificate_tree.made_at
     root_key, key = new_tls_key(), new_tls_key()
     plain = certificate_tree.root.issue_ca(root_key.public_key(), "global", at)
     above = IssuingCa(root_key, (plain, *certificate_tree.root.certificates))
     with pytest.raises(NameInvalid, match="may issue server names only under"):
         above.issue_ca(key.public_key(), "region-c", at, permit_dns=["example.net"])
-    widened = certificate_tree.root.issue_ca(
-        root_key.public_key(), "global", at, permit_dns=["example.net"]
-    )
+    widened = certificate_tree.root.issue_ca(root_key.public_key(), "global", at, permit_dns=["example.net"])
     above = IssuingCa(root_key, (widened, *certificate_tree.root.certificates))
     region = IssuingCa(
-        key,
-        (
-            above.issue_ca(key.public_key(), "region-c", at, permit_dns=["c.example.net"]),
-            *above.certificates,
-        ),
+        key, (above.issue_ca(key.public_key(), "region-c", at, permit_dns=["c.example.net"]), *above.certificates)
     )
     leaf = region.issue(
-        new_tls_key().public_key(),
-        Kind.CONTROLLER,
-        "c",
-        at,
-        servers=ServerNames(dns=["control.c.example.net"]),
+        new_tls_key().public_key(), Kind.CONTROLLER, "c", at, servers=ServerNames(dns=["control.c.example.net"])
     )
     assert "control.c.example.net" in get_dns_names(leaf)
 
 
-def test_validity_is_backdated_and_capped_by_the_ca_lifetime(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_validity_is_backdated_and_capped_by_the_ca_lifetime(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
     begins = certificate_tree.made_at - BACKDATE_MARGIN
@@ -113,11 +95,7 @@ def test_validity_is_backdated_and_capped_by_the_ca_lifetime(
     assert refused.value.reason is Reason.EXPIRED
     with pytest.raises(CertificateRejected, match="400 days"):
         zone.issue(
-            new_tls_key().public_key(),
-            Kind.USER,
-            "alice",
-            certificate_tree.made_at,
-            lifetime=timedelta(days=401),
+            new_tls_key().public_key(), Kind.USER, "alice", certificate_tree.made_at, lifetime=timedelta(days=401)
         )
 
 
@@ -151,10 +129,7 @@ _P256 = b"\x2a\x86\x48\xce\x3d\x03\x01\x07"
 
 
 def test_csr_with_an_unsupported_key_or_invalid_signature_is_rejected() -> None:
-    unfit = [
-        _request_of(rsa.generate_private_key(65537, 2048)),
-        _request_of(ec.generate_private_key(ec.SECP384R1())),
-    ]
+    unfit = [_request_of(rsa.generate_private_key(65537, 2048)), _request_of(ec.generate_private_key(ec.SECP384R1()))]
     good = bytearray(new_csr(new_tls_key()))
     good[-1] ^= 1
     for request in (*unfit, bytes(good)):
@@ -167,9 +142,7 @@ def test_csr_with_an_unsupported_key_or_invalid_signature_is_rejected() -> None:
             verify_csr(garbage)
 
 
-def test_leaf_is_not_issued_for_a_key_that_tls_cannot_use(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_leaf_is_not_issued_for_a_key_that_tls_cannot_use(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     key = SigningKey.generate().public_key()
     assert isinstance(key, ed25519.Ed25519PublicKey)

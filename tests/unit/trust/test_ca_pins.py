@@ -76,9 +76,7 @@ def test_a_stolen_parent_cannot_use_up_its_childs_generations() -> None:
 
 def test_a_ca_cannot_raise_its_own_generation() -> None:
     inflated = authority_below(IssuingCa(STOLEN.key, ROOT.certificates), "global", NOW, 99)
-    assert get_ca_refs((inflated.certificate, *STOLEN.certificates)) == get_ca_refs(
-        STOLEN.certificates
-    )
+    assert get_ca_refs((inflated.certificate, *STOLEN.certificates)) == get_ca_refs(STOLEN.certificates)
 
 
 def test_a_replaced_ca_cannot_move_machines() -> None:
@@ -105,9 +103,7 @@ ZONE_NAME, ZONE_ADDRESS = "zone.global.fleet.example", "192.0.2.7"
 
 def answer_as_another_domain(parent: IssuingCa, name: str, pins: CaPins) -> None:
     """Verifies a server that answers in place of `ZONE`, with the same CA key, as a new child of `parent`."""
-    certificate = parent.issue_ca(
-        ZONE.key.public_key(), "alias", NOW, permit_dns=[ZONE_NAME], generation=1
-    )
+    certificate = parent.issue_ca(ZONE.key.public_key(), "alias", NOW, permit_dns=[ZONE_NAME], generation=1)
     ca = IssuingCa(ZONE.key, (certificate, *parent.certificates))
     servers = ServerNames([ZONE_NAME], [ZONE_ADDRESS])
     leaf = ca.issue(new_tls_key().public_key(), Kind.CONTROLLER, "alias", NOW, servers=servers)
@@ -115,12 +111,8 @@ def answer_as_another_domain(parent: IssuingCa, name: str, pins: CaPins) -> None
     verify_server(chain, ROOT.certificates, name, pins, build_anchor(ZONE.certificates))
 
 
-@pytest.mark.parametrize(
-    ("parent", "name"), [(ZONE, ZONE_ADDRESS), (ZONE, ZONE_NAME), (REBUILT, ZONE_NAME)]
-)
-def test_a_thief_cannot_escape_its_replacement_by_faking_a_site_move(
-    parent: IssuingCa, name: str
-) -> None:
+@pytest.mark.parametrize(("parent", "name"), [(ZONE, ZONE_ADDRESS), (ZONE, ZONE_NAME), (REBUILT, ZONE_NAME)])
+def test_a_thief_cannot_escape_its_replacement_by_faking_a_site_move(parent: IssuingCa, name: str) -> None:
     with pytest.raises(CertificateRejected, match="was the controller"):
         answer_as_another_domain(parent, name, CaPins())
 
@@ -158,9 +150,7 @@ def test_a_client_rejects_a_domain_that_it_cannot_pin(monkeypatch: pytest.Monkey
 
 def test_a_join_response_file_must_be_as_new_as_its_token() -> None:
     root = to_der(ROOT.certificate)
-    details = JoinTokenDetails(
-        root_sha256=sha256(root).digest(), path=["global"], name="zone", ca_generations=[2]
-    )
+    details = JoinTokenDetails(root_sha256=sha256(root).digest(), path=["global"], name="zone", ca_generations=[2])
 
     def join(parent: IssuingCa) -> None:
         ca = authority_below(parent, "zone", NOW, 99)
@@ -183,13 +173,7 @@ def test_a_thief_cannot_use_up_the_pins(monkeypatch: pytest.MonkeyPatch) -> None
     zone = [revocation, CaRef("zone", 0, "z"), CaRef("site", 1, "s")]
     pins.learn_descendants([root], [[CaRef("reported", 2, "new")], zone])
 
-    assert {path[-1] for path in pins.domains} >= {
-        "region",
-        "contacted",
-        "reported",
-        "zone",
-        "site",
-    }
+    assert {path[-1] for path in pins.domains} >= {"region", "contacted", "reported", "zone", "site"}
     assert len(pins.domains) == 8
 
 

@@ -41,9 +41,7 @@ def presented(
     return (leaf, *authority.intermediates)
 
 
-def reason_of(
-    chain: tuple[x509.Certificate, ...], tree: CertificateTree, at: datetime | None = None
-) -> Reason:
+def reason_of(chain: tuple[x509.Certificate, ...], tree: CertificateTree, at: datetime | None = None) -> Reason:
     with pytest.raises(CertificateRejected) as refused:
         verify_chain(chain, tree.root.certificates, at or tree.made_at)
     return refused.value.reason
@@ -63,20 +61,14 @@ def forged(
     alternative = [*(x509.UniformResourceIdentifier(uri) for uri in uris), *(names or [])]
     builder = (
         x509.CertificateBuilder()
-        .subject_name(
-            x509.Name(
-                [x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, f"forged {secrets.token_hex(4)}")]
-            )
-        )
+        .subject_name(x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, f"forged {secrets.token_hex(4)}")]))
         .issuer_name(issuer.certificate.subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(hours=1))
         .not_valid_after(now + timedelta(hours=1))
         .add_extension(x509.ExtendedKeyUsage([x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH]), False)
-        .add_extension(
-            x509.KeyUsage(True, False, False, False, False, bool(ca), False, False, False), True
-        )
+        .add_extension(x509.KeyUsage(True, False, False, False, False, bool(ca), False, False, False), True)
     )
     if alternative:
         builder = builder.add_extension(x509.SubjectAlternativeName(alternative), False)
@@ -105,25 +97,16 @@ def test_chain_is_valid_only_while_every_certificate_is_valid(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     chain = presented(zone, certificate_tree.made_at)
-    assert reason_of(chain, certificate_tree, certificate_tree.made_at - timedelta(days=1)) is (
-        Reason.NOT_YET_VALID
-    )
-    assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(hours=25)) is (
-        Reason.EXPIRED
-    )
+    assert reason_of(chain, certificate_tree, certificate_tree.made_at - timedelta(days=1)) is (Reason.NOT_YET_VALID)
+    assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(hours=25)) is (Reason.EXPIRED)
     old = certificate_tree.authorities["region-a"]
     brief_key = new_tls_key()
     brief = old.issue_ca(
-        brief_key.public_key(),
-        "edge-zone-a7",
-        certificate_tree.made_at,
-        lifetime=timedelta(minutes=1),
+        brief_key.public_key(), "edge-zone-a7", certificate_tree.made_at, lifetime=timedelta(minutes=1)
     )
     authority = IssuingCa(brief_key, (brief, *old.certificates))
     chain = presented(authority, certificate_tree.made_at)
-    assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(minutes=2)) is (
-        Reason.EXPIRED
-    )
+    assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(minutes=2)) is (Reason.EXPIRED)
 
 
 def test_a_chain_to_another_root_is_not_trusted(certificate_tree: CertificateTree) -> None:
@@ -134,9 +117,7 @@ def test_a_chain_to_another_root_is_not_trusted(certificate_tree: CertificateTre
     assert reason_of((*chain, *root.certificates), certificate_tree) is Reason.UNKNOWN_ISSUER
 
 
-def test_missing_and_unrelated_certificates_are_rejected(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_missing_and_unrelated_certificates_are_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     leaf, own, *above = presented(zone, certificate_tree.made_at)
     assert reason_of((leaf, *above), certificate_tree) is Reason.UNKNOWN_ISSUER
     alien = certificate_tree.authorities["region-b"].certificate
@@ -145,9 +126,7 @@ def test_missing_and_unrelated_certificates_are_rejected(
     assert reason_of(many, certificate_tree) is Reason.TOO_LARGE
 
 
-def test_ca_can_issue_identities_only_for_its_own_domain(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_ca_can_issue_identities_only_for_its_own_domain(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     for uri in (
         "spiffe://souverix.test/region-a/controller/region-a-control",
         "spiffe://souverix.test/edge-zone-a2/node/n1",
@@ -173,9 +152,7 @@ def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
     assert refused.value.reason is Reason.UNKNOWN_ISSUER
 
 
-def test_ca_cannot_widen_its_name_constraints(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_ca_cannot_widen_its_name_constraints(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     _, leaf = forged(
         zone,
         ["spiffe://souverix.test/edge-zone-a1/controller/a1-control"],
@@ -196,17 +173,13 @@ def test_leaf_cannot_issue_certificates(certificate_tree: CertificateTree, zone:
         ("spiffe://souverix.test/edge-zone-a1/ca/edge-zone-a1", False),
         ("spiffe://souverix.test/edge-zone-a1/ca/edge-zone-a1", None),
     ):
-        node, _ = forged(
-            zone, [uri], ca=ca, permitted=["edge-zone-a1.region-a.global.souverix.test"]
-        )
+        node, _ = forged(zone, [uri], ca=ca, permitted=["edge-zone-a1.region-a.global.souverix.test"])
         _, leaf = forged(node, ["spiffe://souverix.test/edge-zone-a1/user/admin"])
         chain = (leaf, *node.intermediates)
         assert reason_of(chain, certificate_tree) is Reason.ISSUER_NOT_CA
 
 
-def test_ca_certificate_cannot_authenticate_a_client(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_ca_certificate_cannot_authenticate_a_client(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     assert reason_of(zone.intermediates, certificate_tree) is Reason.NOT_A_LEAF
     with pytest.raises(CertificateRejected) as refused:
         check_issued(zone.certificate, [zone.certificates[1]], certificate_tree.made_at)
@@ -218,10 +191,7 @@ def test_ca_certificate_cannot_authenticate_a_client(
     [
         [],
         ["https://souverix.test/edge-zone-a1/node/n1"],
-        [
-            "spiffe://souverix.test/edge-zone-a1/node/n1",
-            "spiffe://souverix.test/edge-zone-a1/node/n2",
-        ],
+        ["spiffe://souverix.test/edge-zone-a1/node/n1", "spiffe://souverix.test/edge-zone-a1/node/n2"],
     ],
 )
 def test_certificate_must_contain_exactly_one_identity(
@@ -231,9 +201,7 @@ def test_certificate_must_contain_exactly_one_identity(
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.NO_IDENTITY
 
 
-def test_leaf_is_verified_only_against_known_cas(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_leaf_is_verified_only_against_known_cas(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     at = certificate_tree.made_at
     leaf = presented(zone, at)[0]
     renewed = authority_below(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
@@ -247,9 +215,7 @@ def test_leaf_is_verified_only_against_known_cas(
     assert refused.value.reason is Reason.EXPIRED
 
 
-def test_ca_chain_is_verified_without_a_leaf(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_ca_chain_is_verified_without_a_leaf(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     assert verify_ca_chain(zone.intermediates, roots, at) == zone.certificates
     assert verify_ca_chain(roots, roots, at) == roots
@@ -273,9 +239,7 @@ def test_pem_and_der_round_trip_and_limits_are_enforced(zone: IssuingCa) -> None
         assert refused.value.reason is reason
 
 
-def test_invalid_x509_version_is_rejected(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_invalid_x509_version_is_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     leaf, *_ = presented(zone, certificate_tree.made_at)
     version_3, version_67 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x42"
     assert version_3 in to_der(leaf)
@@ -284,9 +248,7 @@ def test_invalid_x509_version_is_rejected(
     assert refused.value.reason is Reason.MALFORMED
 
 
-def test_mutated_certificate_is_rejected_without_crashing(
-    certificate_tree: CertificateTree, zone: IssuingCa
-) -> None:
+def test_mutated_certificate_is_rejected_without_crashing(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     chance = Random(4)
     leaf, *above = presented(zone, certificate_tree.made_at)
     good = to_der(leaf)
@@ -297,9 +259,5 @@ def test_mutated_certificate_is_rejected_without_crashing(
         if bytes(bad) == good:
             continue
         with pytest.raises(TrustError):
-            verify_chain(
-                (parse_der(bytes(bad)), *above),
-                certificate_tree.root.certificates,
-                certificate_tree.made_at,
-            )
+            verify_chain((parse_der(bytes(bad)), *above), certificate_tree.root.certificates, certificate_tree.made_at)
     assert certificate_identity(leaf).name == "n1"

@@ -33,13 +33,8 @@ def test_struct_that_is_not_a_valid_document_is_rejected() -> None:
     st.dictionaries(
         st.text(max_size=5),
         st.recursive(
-            st.none()
-            | st.booleans()
-            | st.floats(allow_nan=False, allow_infinity=False)
-            | st.text(),
-            lambda inner: (
-                st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3)
-            ),
+            st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
+            lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
             max_leaves=8,
         ),
         max_size=4,

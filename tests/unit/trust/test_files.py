@@ -26,9 +26,7 @@ def files(certificate_tree: CertificateTree, tmp_path: Path) -> TrustFiles:
     return certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=tmp_path / "n1")
 
 
-def test_credentials_round_trip_with_their_domain_path(
-    certificate_tree: CertificateTree, files: TrustFiles
-) -> None:
+def test_credentials_round_trip_with_their_domain_path(certificate_tree: CertificateTree, files: TrustFiles) -> None:
     credentials = files.read()
     assert credentials.identity.principal == "node:n1"
     assert credentials.path == ("global", "region-a", "edge-zone-a1")
@@ -78,9 +76,7 @@ def test_roots_with_the_same_name_coexist_and_each_chain_finds_its_root(
 
 @pytest.mark.parametrize("name", [IDENTITY_FILE, ROOTS_FILE])
 @pytest.mark.parametrize("data", [None, b"", b"garbage", b"x" * 200_000])
-def test_missing_and_invalid_files_are_reported(
-    files: TrustFiles, name: str, data: bytes | None
-) -> None:
+def test_missing_and_invalid_files_are_reported(files: TrustFiles, name: str, data: bytes | None) -> None:
     path = files.certificate.with_name(name)
     if data is None:
         path.unlink()
@@ -137,9 +133,7 @@ def test_file_is_not_overwritten_unless_allowed(tmp_path: Path) -> None:
         write_file(tmp_path / "missing" / "file", b"", private=True)
 
 
-def test_identity_file_starts_with_the_private_key(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+def test_identity_file_starts_with_the_private_key(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     key = new_tls_key()
     zone = certificate_tree.authorities["edge-zone-a1"]
     leaf = zone.issue(key.public_key(), Kind.USER, "alice", certificate_tree.made_at)

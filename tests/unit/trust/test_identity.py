@@ -1,13 +1,7 @@
 import pytest
 
 from souverix.trust.errors import NameInvalid
-from souverix.trust.identity import (
-    Identity,
-    Kind,
-    get_domain_ca_identity,
-    get_domain_dns_name,
-    validate_dns_name,
-)
+from souverix.trust.identity import Identity, Kind, get_domain_ca_identity, get_domain_dns_name, validate_dns_name
 
 
 def test_identity_round_trips() -> None:
@@ -49,10 +43,7 @@ def test_only_the_root_ca_identity_is_root() -> None:
 
 
 def test_controller_dns_name_is_derived_from_its_domain_path() -> None:
-    assert (
-        get_domain_dns_name(("global", "region-a"), "fleet.example")
-        == "region-a.global.fleet.example"
-    )
+    assert get_domain_dns_name(("global", "region-a"), "fleet.example") == "region-a.global.fleet.example"
     with pytest.raises(NameInvalid, match="longer than 253 characters"):
         get_domain_dns_name([f"{'d' * 60}{n}" for n in range(5)], "fleet.example")
 

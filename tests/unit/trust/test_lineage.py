@@ -11,13 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID, NameOID
 
-from souverix.trust.ca import (
-    BACKDATE_MARGIN,
-    compute_renewal_time,
-    describe,
-    is_from_future,
-    verify_csr,
-)
+from souverix.trust.ca import BACKDATE_MARGIN, compute_renewal_time, describe, is_from_future, verify_csr
 from souverix.trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Kind
@@ -56,9 +50,7 @@ def test_initial_certificate_starts_a_lineage(certificate_tree: CertificateTree)
     assert "renewed_from" not in describe(first)
 
 
-def test_renewed_certificate_lists_its_predecessors_and_lineage_start(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_renewed_certificate_lists_its_predecessors_and_lineage_start(certificate_tree: CertificateTree) -> None:
     first, second, third = line(certificate_tree, 3)
     again = parse_der(to_der(third))
     began = first.not_valid_before_utc
@@ -77,14 +69,10 @@ def test_long_lineage_retains_the_first_and_last_entries(certificate_tree: Certi
     assert list(renewed_from) == [*latest, hashed(made[0])]
 
 
-def test_certificate_renewed_under_a_fast_clock_is_valid_and_due_for_renewal(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_certificate_renewed_under_a_fast_clock_is_valid_and_due_for_renewal(certificate_tree: CertificateTree) -> None:
     authority, now = certificate_tree.authorities["region-a"], certificate_tree.made_at
     first = authority.issue(new_tls_key().public_key(), Kind.NODE, "n1", now)
-    ahead = authority.issue(
-        new_tls_key().public_key(), Kind.NODE, "n1", now + 6 * DAY, renewed_from=first
-    )
+    ahead = authority.issue(new_tls_key().public_key(), Kind.NODE, "n1", now + 6 * DAY, renewed_from=first)
     check_time(ahead, now)
     check_time(ahead, now + 6 * DAY)
     assert is_from_future(ahead, now)
@@ -94,27 +82,18 @@ def test_certificate_renewed_under_a_fast_clock_is_valid_and_due_for_renewal(
     assert get_lineage(again).lineage_start == first.not_valid_before_utc
 
 
-def test_renewal_time_depends_on_the_renewed_certificates_own_lifetime(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_renewal_time_depends_on_the_renewed_certificates_own_lifetime(certificate_tree: CertificateTree) -> None:
     first, *_, last = line(certificate_tree, 20)
     made_at = certificate_tree.made_at + 19 * HOUR
     assert last.not_valid_before_utc > first.not_valid_before_utc
-    assert (
-        compute_renewal_time(last) - made_at
-        == compute_renewal_time(first) - certificate_tree.made_at
-    )
+    assert compute_renewal_time(last) - made_at == compute_renewal_time(first) - certificate_tree.made_at
     assert get_lineage(last).lifetime_start == (made_at - BACKDATE_MARGIN).replace(microsecond=0)
 
 
-def test_renewed_certificates_use_only_standard_extensions(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_renewed_certificates_use_only_standard_extensions(certificate_tree: CertificateTree) -> None:
     """Go rejects a whole certificate if an extension's OID has a large arc, and the project has no arc of its own."""
     ca = certificate_tree.authorities["global"].certificate
-    renewed_ca = certificate_tree.root.issue_successor(
-        ca.public_key(), ca, certificate_tree.made_at
-    )
+    renewed_ca = certificate_tree.root.issue_successor(ca.public_key(), ca, certificate_tree.made_at)
     assert get_lineage(renewed_ca).renewed_from == (hashed(ca),)
     for certificate in (ca, renewed_ca, *line(certificate_tree, 2)):
         for extension in certificate.extensions:
@@ -140,8 +119,7 @@ def with_qualifiers(*values: str) -> x509.Certificate:
     key, subject = new_tls_key(), x509.Name([])
     begins, ends = datetime.fromtimestamp(100, UTC), datetime.fromtimestamp(200, UTC)
     names = x509.SubjectAlternativeName(
-        x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
-        for value in values
+        x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)])) for value in values
     )
     builder = x509.CertificateBuilder(subject, subject, key.public_key(), 1, begins, ends)
     return builder.add_extension(names, critical=False).sign(key, hashes.SHA256())

@@ -7,9 +7,7 @@ from dataclasses import replace
 import pytest
 from pkcs11 import TokenFlag
 
-from souverix.pkcs11.keys import (
-    key_from_uri,
-)
+from souverix.pkcs11.keys import key_from_uri
 from souverix.pkcs11.uri import KeyUri
 from souverix.pkcs11.worker import check_pin_may_be_tried
 from souverix.trust.errors import KeyUnavailable, KeyUnreadable

@@ -9,9 +9,7 @@ from souverix.trust.renewal import is_valid_proof, sign
 from tests.certificates import CertificateTree
 
 
-def test_proof_is_valid_only_for_its_key_nonce_and_request(
-    certificate_tree: CertificateTree,
-) -> None:
+def test_proof_is_valid_only_for_its_key_nonce_and_request(certificate_tree: CertificateTree) -> None:
     old = certificate_tree.leaf("region-a", Kind.NODE, "n1").read()
     request, nonce = new_csr(new_tls_key()), bytes(range(32))
     proof = sign(old.key, nonce, request)

@@ -31,9 +31,7 @@ def test_decryption_requires_the_key_and_ciphertexts_are_unique() -> None:
     assert decrypt_secrets(document, KEY) == {"db": {"user": "gw", "password": PASSWORD}}
     assert secret(PASSWORD) != secret(PASSWORD)
     other = X25519PrivateKey.generate()
-    with pytest.raises(
-        SecretUnreadable, match=f"{encryption_key_id(KEY.public_key())}.*set it again"
-    ):
+    with pytest.raises(SecretUnreadable, match=f"{encryption_key_id(KEY.public_key())}.*set it again"):
         decrypt_secrets(document, other)
 
 
@@ -56,9 +54,7 @@ def test_list_can_be_reordered() -> None:
 @pytest.mark.parametrize("damage", ["", "AAAA", "no base64!"])
 def test_corrupt_value_is_reported(damage: str) -> None:
     with pytest.raises(SecretUnreadable, match="secret a is corrupt"):
-        decrypt_secrets(
-            {"a": f"souverix-secret:{encryption_key_id(KEY.public_key())}:{damage}"}, KEY
-        )
+        decrypt_secrets({"a": f"souverix-secret:{encryption_key_id(KEY.public_key())}:{damage}"}, KEY)
 
 
 def test_unchanged_secret_is_reported_as_its_declared_ciphertext() -> None:
@@ -94,8 +90,5 @@ def test_secret_fields_are_identified_by_name() -> None:
     }
     found = fields_with_secrets(document)
     assert found == {"db": {"password": {}}, "users": {}}
-    assert merge_secret_fields(found, {"db": {"token": {}}}) == {
-        "db": {"password": {}, "token": {}},
-        "users": {},
-    }
+    assert merge_secret_fields(found, {"db": {"token": {}}}) == {"db": {"password": {}, "token": {}}, "users": {}}
     assert fields_with_secrets({"port": 1}) is None

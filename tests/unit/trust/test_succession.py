@@ -26,9 +26,7 @@ from souverix.v1.trust_pb2 import TrustBundle
 from tests.certificates import authority_below
 
 NOW = datetime.now(UTC)
-FIRST, SECOND, THIRD, STRANGER = (
-    new_root(new_tls_key(), "fleet.example", "global", NOW) for _ in range(4)
-)
+FIRST, SECOND, THIRD, STRANGER = (new_root(new_tls_key(), "fleet.example", "global", NOW) for _ in range(4))
 LINE = [sign_succession(FIRST, SECOND.certificate), sign_succession(SECOND, THIRD.certificate)]
 TOP = authority_below(FIRST, "global", NOW)
 ZONE = authority_below(TOP, "zone", NOW)
@@ -83,25 +81,18 @@ def test_a_new_root_changes_the_chain_and_not_the_certificate() -> None:
 
 def test_chain_to_an_unverifiable_root_changes_nothing() -> None:
     before = node()
-    assert (
-        apply_trust_bundle(before, TrustBundle(roots=roots(STRANGER), authorities=under(STRANGER)))
-        == before
-    )
+    assert apply_trust_bundle(before, TrustBundle(roots=roots(STRANGER), authorities=under(STRANGER))) == before
 
 
 def test_holder_with_a_replaced_ca_retains_its_root_until_renewal() -> None:
     zone = authority_below(authority_below(SECOND, "global", NOW), "zone", NOW)
-    bundle = TrustBundle(
-        roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates)
-    )
+    bundle = TrustBundle(roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates))
     after = apply_trust_bundle(node(), bundle)
     assert after.roots == (SECOND.certificate, FIRST.certificate)
     assert must_renew(after, bundle)
 
 
-def test_the_files_can_be_read_after_each_write(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_files_can_be_read_after_each_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before, files = node(), TrustFiles.in_directory(tmp_path)
     write_roots(tmp_path, before.roots)
     write_identity(tmp_path, before.key_pem, before.certificates)

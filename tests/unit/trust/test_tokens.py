@@ -119,9 +119,7 @@ def test_user_and_group_claims_are_configurable(provider: Provider) -> None:
     ],
 )
 def test_provider_names_are_used_verbatim(provider: Provider, name: str) -> None:
-    person = verify_token(
-        provider.token(name, at=NOW, groups=[name]), keys_of(provider), rules(), NOW
-    )
+    person = verify_token(provider.token(name, at=NOW, groups=[name]), keys_of(provider), rules(), NOW)
     assert (person.principal, person.groups) == (f"oidc:{name}@corp", (f"group:{name}@corp",))
     assert is_principal(person.principal)
     assert is_member(person.principal)
@@ -140,9 +138,7 @@ def test_provider_names_are_used_verbatim(provider: Provider, name: str) -> None
     ],
     ids=str,
 )
-def test_invalid_groups_do_not_affect_valid_groups(
-    provider: Provider, told: Any, groups: tuple[str, ...]
-) -> None:
+def test_invalid_groups_do_not_affect_valid_groups(provider: Provider, told: Any, groups: tuple[str, ...]) -> None:
     person = verify_token(signed(provider, groups=told), keys_of(provider), rules(), NOW)
     assert (person.principal, person.groups) == ("oidc:alice@corp", groups)
 
@@ -228,9 +224,7 @@ def test_any_modified_part_is_rejected(provider: Provider, part: int) -> None:
     for place in (0, len(parts[part]) // 2, len(parts[part]) - 3):
         changed = parts.copy()
         old = changed[part][place]
-        changed[part] = (
-            changed[part][:place] + ("A" if old != "A" else "B") + parts[part][place + 1 :]
-        )
+        changed[part] = changed[part][:place] + ("A" if old != "A" else "B") + parts[part][place + 1 :]
         assert refusal(provider, ".".join(changed))
 
 
@@ -268,11 +262,7 @@ def test_every_required_claim_is_enforced(provider: Provider, claim: str) -> Non
 @pytest.mark.parametrize("name", ["", "a b", "al\nice", "ünal", "x" * 124, 7, ["alice"], {}, None])
 def test_name_that_is_invalid_in_role_bindings_is_rejected(provider: Provider, name: Any) -> None:
     reason = refusal(provider, signed(provider, sub=name))
-    assert reason in (
-        TokenReason.IDENTITY_MISSING,
-        TokenReason.MALFORMED,
-        TokenReason.CLAIM_MISSING,
-    )
+    assert reason in (TokenReason.IDENTITY_MISSING, TokenReason.MALFORMED, TokenReason.CLAIM_MISSING)
 
 
 # When.
@@ -351,9 +341,7 @@ def test_invalid_key_set_is_rejected(provider: Provider) -> None:
     assert "no usable keys" in problem({"keys": []})
     many = [provider.public("k1") | {"kid": f"k{n}"} for n in range(MAX_KEYS + 1)]
     assert "too many keys" in problem({"keys": many})
-    assert "multiple ES256 keys" in problem(
-        {"keys": [provider.public("k1"), provider.public("k1")]}
-    )
+    assert "multiple ES256 keys" in problem({"keys": [provider.public("k1"), provider.public("k1")]})
 
 
 def test_key_file_must_not_contain_secrets(provider: Provider) -> None:
@@ -415,9 +403,7 @@ def test_unusable_key_does_not_affect_other_keys(provider: Provider) -> None:
         keys.find_key({"alg": "ES256", "kid": "k2"})
 
 
-def test_replaced_file_is_reloaded_and_a_partial_write_is_ignored(
-    provider: Provider, tmp_path: Path
-) -> None:
+def test_replaced_file_is_reloaded_and_a_partial_write_is_ignored(provider: Provider, tmp_path: Path) -> None:
     path = provider.write(tmp_path / "jwks.json")
     held = ReloadedTokenKeys(path)
     assert not held.reload()

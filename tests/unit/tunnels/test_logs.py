@@ -42,9 +42,7 @@ def test_components_and_applications_have_logs(tmp_path: Path, name: str, argume
     Installation("added", UpdaterServiceSettings(applications=settings.applications)).write(
         ReleaseSetups(current=setup)
     )
-    assert argument in build_log_command(
-        settings, TunnelRequest(logs={"component": name}, role_checked=True)
-    )
+    assert argument in build_log_command(settings, TunnelRequest(logs={"component": name}, role_checked=True))
 
 
 def test_compose_log_covers_the_recorded_containers(tmp_path: Path) -> None:

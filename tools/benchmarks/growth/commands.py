@@ -46,9 +46,7 @@ def measure(nodes: int = 300, per_s: int = 15, duration_s: float = 20.0) -> Figu
         elapsed_s, after_s = time.monotonic() - started_s, list(map(cpu_s, controllers))
         with deployment.client(ROOT) as root:
             for name in reversed(names):
-                if not root.call(
-                    command_pb2.GetCommandRequest(name=name)
-                ).command.deliveries.succeeded:
+                if not root.call(command_pb2.GetCommandRequest(name=name)).command.deliveries.succeeded:
                     raise RuntimeError(f"the result of {name} did not reach the root in time")
         for level, before, after, idle in zip(LEVELS, before_s, after_s, idle_cores, strict=True):
             yield f"command_{level}_ms", (after - before - idle * elapsed_s) / count * 1000
@@ -56,6 +54,4 @@ def measure(nodes: int = 300, per_s: int = 15, duration_s: float = 20.0) -> Figu
 
 
 def _build_ping(number: int) -> command_pb2.IssueCommandRequest:
-    return command_pb2.IssueCommandRequest(
-        targets={"nodes": [f"nodes/{node_id(number)}"]}, action={"ping": {}}
-    )
+    return command_pb2.IssueCommandRequest(targets={"nodes": [f"nodes/{node_id(number)}"]}, action={"ping": {}})

@@ -24,9 +24,7 @@ AGING_REPORTS = 3
 AGING_SPEEDUP = 4
 
 
-def measure(
-    nodes: Sequence[int] = (40_000,), per_s: int = 1_000, duration_s: float = 30.0
-) -> Figures:
+def measure(nodes: Sequence[int] = (40_000,), per_s: int = 1_000, duration_s: float = 30.0) -> Figures:
     """Grows the fleet to each size in `nodes`, and sends `per_s` reports per second for `duration_s`."""
     with start_region(ZONES, measured=ROOT) as region:
         deployment = region.deployment
@@ -40,10 +38,7 @@ def measure(
             started_s, before = time.monotonic(), _read_usage(deployment)
             reports = region.send_reports(per_s, duration_s)
             region.wait_for_reports()
-            usage = {
-                name: (total - before[name]) / reports
-                for name, total in _read_usage(deployment).items()
-            }
+            usage = {name: (total - before[name]) / reports for name, total in _read_usage(deployment).items()}
             yield f"nodes_{count}_reports_per_s", reports / (time.monotonic() - started_s)
             yield from ((f"nodes_{count}_{name}", value) for name, value in usage.items())
             yield f"nodes_{count}_resident_mib", resident_mib(deployment.controller(ROOT).pid)

@@ -21,18 +21,14 @@ from tools.lab.waiting import wait_until
 AGENTS = tuple(f"{ROOT}-n{number:02}" for number in range(1, 11))
 
 
-def measure(
-    rollouts: int = 100, domains: int = 11, nodes: int = 1_000, duration_s: float = 20.0
-) -> Figures:
+def measure(rollouts: int = 100, domains: int = 11, nodes: int = 1_000, duration_s: float = 20.0) -> Figures:
     """Measures the idle controller for `duration_s` before and after the rollouts."""
     with deployed(PLANS[:1]) as deployment, deployment.client(ROOT) as client:
         deployment.start_all()
         _register_fleet(client, domains, nodes)
         deployment.start_simulated_agents(ROOT, len(AGENTS), in_memory=True)
         wait_until(
-            lambda: (
-                count_indexed_nodes(deployment, ROOT, "mode = LIVE AND health = OK") == len(AGENTS)
-            ),
+            lambda: count_indexed_nodes(deployment, ROOT, "mode = LIVE AND health = OK") == len(AGENTS),
             "healthy agents",
         )
         idle_cores: list[float] = []
@@ -51,15 +47,12 @@ def _register_fleet(client: Client, domains: int, nodes: int) -> None:
         client.call(domain_pb2.CreateDomainRequest(domain_id=name, spec={"parent": ROOT}))
     items = [
         node_pb2.CreateNodeRequest(
-            node_id=f"n{number}",
-            domain=names[number * domains // nodes],
-            spec={"kind": "NODE_KIND_EDGE"},
+            node_id=f"n{number}", domain=names[number * domains // nodes], spec={"kind": "NODE_KIND_EDGE"}
         )
         for number in range(nodes)
     ]
     items += [
-        node_pb2.CreateNodeRequest(node_id=agent, spec={"kind": "NODE_KIND_EDGE", "tags": [agent]})
-        for agent in AGENTS
+        node_pb2.CreateNodeRequest(node_id=agent, spec={"kind": "NODE_KIND_EDGE", "tags": [agent]}) for agent in AGENTS
     ]
     for start in range(0, len(items), BATCH_ITEMS):
         request = node_pb2.BatchCreateNodesRequest(items=items[start : start + BATCH_ITEMS])

@@ -19,13 +19,7 @@ from statistics import median
 
 from souverix.v1 import domain_pb2, policy_pb2
 from tools.benchmarks.deployment import Deployment, cpu_s, deployed
-from tools.benchmarks.growth.common import (
-    REST_S,
-    TIMEOUT_S,
-    Figures,
-    count_indexed_nodes,
-    repeat_in_background,
-)
+from tools.benchmarks.growth.common import REST_S, TIMEOUT_S, Figures, count_indexed_nodes, repeat_in_background
 from tools.benchmarks.growth.million.console_probe import open_console
 from tools.benchmarks.growth.simulated_region import (
     PARTITIONED,
@@ -145,9 +139,7 @@ def _wait_until_settled(deployment: Deployment, zones: int, nodes_per_zone: int)
 
     def is_settled() -> bool:
         time.sleep(1)
-        unreachable_count: int = deployment.call(
-            ROOT, request
-        ).domain.summary.unreachable_domain_count
+        unreachable_count: int = deployment.call(ROOT, request).domain.summary.unreachable_domain_count
         return (
             unreachable_count == len(range(PARTITIONED, zones, PERIOD))
             and count_indexed_nodes(deployment, ROOT) == zones * nodes_per_zone

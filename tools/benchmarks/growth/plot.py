@@ -23,12 +23,7 @@ from matplotlib.figure import Figure
 PANELS = (
     ("Region CPU usage", "zones", "Cores", {"idle_cores": "Idle", "busy_cores": "With reports"}),
     ("CPU time per report", "nodes", "µs", {"root_us": "Root", "region_us": "Region"}),
-    (
-        "Root disk writes per report",
-        "nodes",
-        "Bytes",
-        {"controller_bytes": "Controller", "etcd_bytes": "etcd"},
-    ),
+    ("Root disk writes per report", "nodes", "Bytes", {"controller_bytes": "Controller", "etcd_bytes": "etcd"}),
 )
 
 
@@ -48,14 +43,10 @@ def main() -> None:
     parser.add_argument("image", type=Path)
     parser.add_argument("report", type=Path, nargs="+", help="a file with one JSON report per line")
     options = parser.parse_args()
-    reports = [
-        json.loads(line) for path in options.report for line in path.read_text().splitlines()
-    ]
+    reports = [json.loads(line) for path in options.report for line in path.read_text().splitlines()]
     figure = Figure(figsize=(11, 3.2), dpi=130, layout="constrained")
     for position, (title, size, unit, labels) in enumerate(PANELS, start=1):
-        axes = figure.add_subplot(
-            1, len(PANELS), position, title=title, xlabel=size.title(), ylabel=unit
-        )
+        axes = figure.add_subplot(1, len(PANELS), position, title=title, xlabel=size.title(), ylabel=unit)
         for name, label in labels.items():
             if not (series := collect_series(reports, size, name)):
                 parser.error(f"the reports contain no figure named {size}_N_{name}")

@@ -35,9 +35,7 @@ MAX_COMMITS_PER_S = 50
 class Region(ZoneGroup[SimulatedZone]):
     """Controls the simulated zones. Node `n` belongs to zone `n % len(zones)`. All methods block."""
 
-    def __init__(
-        self, deployment: Deployment, plans: Sequence[DomainPlan], loop: asyncio.AbstractEventLoop
-    ) -> None:
+    def __init__(self, deployment: Deployment, plans: Sequence[DomainPlan], loop: asyncio.AbstractEventLoop) -> None:
         zones = [SimulatedZone(ZoneConfig.from_layout(deployment, plan)) for plan in plans]
         super().__init__(deployment, zones, loop)
         self._controllers = [plan.domain for plan in deployment.plans if plan.replicas]
@@ -56,9 +54,7 @@ class Region(ZoneGroup[SimulatedZone]):
             for start in range(0, len(numbers), NODES_PER_COMMIT):
                 batch = numbers[start : start + NODES_PER_COMMIT]
                 facts = [fact for number in batch for fact in self._build_node(zone, number)]
-                facts += [
-                    fact for number in batch for fact in build_extra_facts(zone.domain, number)
-                ]
+                facts += [fact for number in batch for fact in build_extra_facts(zone.domain, number)]
                 self._call(zone.write, facts)
         for domain in reversed(self._controllers):
             self._wait_until_indexed(domain)
@@ -95,9 +91,7 @@ class Region(ZoneGroup[SimulatedZone]):
 
     def _wait_until_indexed(self, domain: str) -> None:
         wait_until(
-            lambda: count_indexed_nodes(self.deployment, domain) == self._nodes,
-            f"all nodes at {domain}",
-            TIMEOUT_S,
+            lambda: count_indexed_nodes(self.deployment, domain) == self._nodes, f"all nodes at {domain}", TIMEOUT_S
         )
 
     def _build_node(self, zone: SimulatedZone, number: int) -> Iterator[Fact]:
@@ -109,11 +103,7 @@ class Region(ZoneGroup[SimulatedZone]):
         yield node, "desired_state", request.desired_state
         yield self._build_report(number)
         yield node, "lifecycle", lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
-        yield (
-            node,
-            "link_state",
-            connectivity_pb2.LinkState(mode=live, since=now, last_seen_time=now),
-        )
+        yield (node, "link_state", connectivity_pb2.LinkState(mode=live, since=now, last_seen_time=now))
 
     def _build_report(self, number: int) -> Fact:
         state = node_pb2.ActualState.FromString(_serialize_state(number))
@@ -128,9 +118,7 @@ def _serialize_state(number: int) -> bytes:
 
 
 @contextmanager
-def start_region(
-    zones: int, measured: str = REGION, controllers: Sequence[DomainPlan] = PLANS[:2]
-) -> Iterator[Region]:
+def start_region(zones: int, measured: str = REGION, controllers: Sequence[DomainPlan] = PLANS[:2]) -> Iterator[Region]:
     """Runs a region with connected zones that have no nodes yet. The `measured` controller has a dedicated core.
 
     `controllers` lists the real controllers, from the root to the region. Only their first replicas are started.
@@ -146,7 +134,5 @@ def start_region(
         region = Region(deployment, plans, loop)
         region.join()
         pids = {domain: deployment.controller(domain).pid for domain in domains}
-        say(
-            f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}"
-        )
+        say(f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}")
         yield region

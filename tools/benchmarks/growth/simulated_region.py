@@ -37,9 +37,7 @@ def zone_id(zone: int) -> str:
 def build_nodes(zone: int, count: int) -> Iterator[Fact]:
     """Yields the records of a zone's connected nodes."""
     since = {"seconds": int(time.time()) - 3600}
-    link = connectivity_pb2.LinkState(
-        mode="CONNECTIVITY_MODE_LIVE", since=since, last_seen_time=since
-    )
+    link = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE", since=since, last_seen_time=since)
     for number in range(count):
         request, report = creation(zone + number), build_report(zone, number)
         node = report[0]

@@ -86,14 +86,10 @@ class SimulatedZone:
         self.closed_after_s: float | None = None
         self._last_sent_s = 0.0
         self._identity, self._signer = identity, config.signer
-        self._state = FederationState(
-            identity.controller, Ed25519Verifier(), config.root_public_key
-        )
+        self._state = FederationState(identity.controller, Ed25519Verifier(), config.root_public_key)
         self._clock = HybridClock(self._state.clock)
         self._log: list[event_pb2.Commit] = []
-        self._tls = ClientTls.from_credentials(
-            credentials, credentials.controller_name(levels_up=1)
-        )
+        self._tls = ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))
         self._proofs = tuple(create_proof(self._signer, fingerprint(credentials.leaf)))
         self._addresses = config.addresses
         path = PeerPath()
@@ -141,12 +137,7 @@ class SimulatedZone:
                 try:
                     async with await dialer.open(self._addresses, self._tls) as connection:
                         await self._run_session(connection.channel)
-                except* (
-                    Unreachable,
-                    ConnectionError,
-                    grpc.RpcError,
-                    asyncio.InvalidStateError,
-                ) as errors:
+                except* (Unreachable, ConnectionError, grpc.RpcError, asyncio.InvalidStateError) as errors:
                     self.last_error = str(errors.exceptions[0])
                 if time.monotonic() - started_s > STABLE_AFTER_S:
                     attempt = 0

@@ -72,9 +72,7 @@ def _probe(port: int, pid: int) -> None:
             connection.sendall(b"GET /livez HTTP/1.1\r\n\r\n")
             connection.recv(1024)
         current = _read_times_s(pid)
-        wall_s, cpu_s, wait_s = (
-            now - before for now, before in zip(current, previous, strict=True)
-        )
+        wall_s, cpu_s, wait_s = (now - before for now, before in zip(current, previous, strict=True))
         # The two waits can overlap, so subtracting both can remove too much.
         print(f"{wall_s:.4f} {max(cpu_s, wall_s - wait_s):.4f}", flush=True)
         previous = current

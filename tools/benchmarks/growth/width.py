@@ -21,9 +21,7 @@ from tools.benchmarks.resident import resident_mib
 LOST_ZONES = 10
 
 
-def measure(
-    zones: Sequence[int] = (10, 200), nodes: int = 1_000, per_s: int = 10, duration_s: float = 20.0
-) -> Figures:
+def measure(zones: Sequence[int] = (10, 200), nodes: int = 1_000, per_s: int = 10, duration_s: float = 20.0) -> Figures:
     """Measures a region of each size in `zones` for `duration_s` when idle, and again with `per_s` reports."""
     busy_cores = []
     for count in sorted(zones):

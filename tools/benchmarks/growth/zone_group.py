@@ -31,9 +31,7 @@ POLLED_ZONES_PER_S = 2_000
 class ZoneGroup(Generic[Z]):
     """Controls the connections of sibling zones that run on `loop`. All methods block."""
 
-    def __init__(
-        self, deployment: Deployment, zones: Sequence[Z], loop: asyncio.AbstractEventLoop
-    ) -> None:
+    def __init__(self, deployment: Deployment, zones: Sequence[Z], loop: asyncio.AbstractEventLoop) -> None:
         self.deployment = deployment
         self.zones = zones
         self._parent = deployment.plan(zones[0].domain).parent
@@ -44,10 +42,7 @@ class ZoneGroup(Generic[Z]):
         """Registers all zones at their parent, and connects them. Raises `TimeoutError`."""
         self.deployment.wait_for_authority(self._parent)
         requests = [self.deployment.registration(zone.domain) for zone in self.zones]
-        with (
-            self.deployment.client(self._parent) as client,
-            ThreadPoolExecutor(SETUP_BATCH) as callers,
-        ):
+        with self.deployment.client(self._parent) as client, ThreadPoolExecutor(SETUP_BATCH) as callers:
             list(callers.map(client.call, requests))
         for start in range(0, len(self.zones), SETUP_BATCH):
             self.connect(self.zones[start : start + SETUP_BATCH])
@@ -68,12 +63,7 @@ class ZoneGroup(Generic[Z]):
             self._links.pop().cancel()
         self.wait_for(self.zones, lambda zone: not zone.is_in_sync(), "disconnect")
 
-    def wait_for(
-        self,
-        zones: Sequence[Z],
-        condition: Callable[[Z], bool],
-        action: str,
-    ) -> None:
+    def wait_for(self, zones: Sequence[Z], condition: Callable[[Z], bool], action: str) -> None:
         """Waits until all `zones` meet a condition. Raises `TimeoutError`, which names the expected `action`."""
         deadline_s = time.monotonic() + TIMEOUT_S
         while late := self._call(lambda: [zone for zone in zones if not condition(zone)]):

@@ -68,9 +68,7 @@ class Swarm:
         }
 
     def __enter__(self) -> Self:
-        self._process = subprocess.Popen(
-            [program.build()], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
+        self._process = subprocess.Popen([program.build()], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         print(json.dumps(self._setup), file=self._process.stdin)
         self.point_at(self._address)
         return self

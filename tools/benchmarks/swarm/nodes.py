@@ -43,9 +43,7 @@ def node_id(number: int) -> str:
 def creation(number: int) -> node_pb2.CreateNodeRequest:
     """Returns the request that makes a node known."""
     desired = _desired_state(number % DECLARATIONS)
-    return node_pb2.CreateNodeRequest(
-        node_id=node_id(number), spec=_spec(number), desired_state=desired
-    )
+    return node_pb2.CreateNodeRequest(node_id=node_id(number), spec=_spec(number), desired_state=desired)
 
 
 def description(number: int, authority: IssuingCa) -> dict[str, str]:
@@ -146,9 +144,7 @@ def inventory(number: int) -> observation_pb2.Inventory:
         capacity_bytes=116 * _GIB,
         available_bytes=random.Random(number).randrange(20 * _GIB, 100 * _GIB),
     )
-    disk = observation_pb2.Disk(
-        device="sda", model="SSD 120", serial=_serial(-number - 1), capacity_bytes=120 * _GIB
-    )
+    disk = observation_pb2.Disk(device="sda", model="SSD 120", serial=_serial(-number - 1), capacity_bytes=120 * _GIB)
     return observation_pb2.Inventory(
         cpu={"model": "Atom C3558", "vendor": "GenuineIntel", "cores": 4, "logical_processors": 4},
         memory_bytes=8 * _GIB,

@@ -14,9 +14,7 @@ from souverix.trust.durable_files import write_durably
 _call = HookRunner.call
 
 
-async def _replay_and_call(
-    runner: HookRunner, program: Path, verb: str, timeout_s: float
-) -> CallResult:
+async def _replay_and_call(runner: HookRunner, program: Path, verb: str, timeout_s: float) -> CallResult:
     record = runner.directory.parent / "first-script"
     if not record.exists():
         write_durably(record, f"{os.getpid()} {verb}".encode())

@@ -10,9 +10,7 @@ from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, Wr
 _execute = Writer.execute
 
 
-async def _execute_or_drop(
-    writer: Writer, call: WriteCall
-) -> LocalWriteResult | ForwardedWriteResult:
+async def _execute_or_drop(writer: Writer, call: WriteCall) -> LocalWriteResult | ForwardedWriteResult:
     if call.method.endswith("/CreatePolicy") and call.request_id.endswith("0"):
         return ForwardedWriteResult(b"")
     return await _execute(writer, call)

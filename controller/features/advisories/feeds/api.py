@@ -37,10 +37,7 @@ class FeedMethods(ServicePart):
     """
 
     def __init__(
-        self,
-        replica: Replica,
-        feeds: LiveFeeds,
-        wait_for_replicas: Callable[[], Awaitable[list[str]]],
+        self, replica: Replica, feeds: LiveFeeds, wait_for_replicas: Callable[[], Awaitable[list[str]]]
     ) -> None:
         super().__init__(replica)
         self._feeds = feeds
@@ -50,9 +47,7 @@ class FeedMethods(ServicePart):
 
     async def list_feeds(self, request: ListFeedsRequest, caller: Caller) -> ListFeedsResponse:
         """Returns the feeds and the latest update error of each failing source."""
-        return ListFeedsResponse(
-            feeds=self._feeds.list_feeds(), problems=self._feeds.problems | self._feeds.postponed
-        )
+        return ListFeedsResponse(feeds=self._feeds.list_feeds(), problems=self._feeds.problems | self._feeds.postponed)
 
     async def import_advisories(
         self, requests: AsyncIterator[ImportAdvisoriesRequest], caller: Caller
@@ -71,9 +66,7 @@ class FeedMethods(ServicePart):
                 reply = await self._import(requests, caller)
         except InvalidFeedFile as error:
             raise ServiceError(
-                grpc.StatusCode.INVALID_ARGUMENT,
-                "ADVISORIES_UNREADABLE",
-                f"no advisories were imported: {error}",
+                grpc.StatusCode.INVALID_ARGUMENT, "ADVISORIES_UNREADABLE", f"no advisories were imported: {error}"
             ) from error
         except TimeoutError as error:
             raise ServiceError(
@@ -97,9 +90,7 @@ class FeedMethods(ServicePart):
         hasher = hashlib.sha256()
 
         async def read_chunks() -> AsyncIterator[bytes]:
-            while (
-                request := await asyncio.wait_for(anext(requests, None), IDLE_TIMEOUT_S)
-            ) is not None:
+            while (request := await asyncio.wait_for(anext(requests, None), IDLE_TIMEOUT_S)) is not None:
                 options.complete |= request.complete
                 hasher.update(request.data)
                 yield request.data
@@ -107,9 +98,7 @@ class FeedMethods(ServicePart):
         async def import_and_audit(path: Path) -> None:
             previous_feeds = self._feeds.current
             reply.CopyFrom(await self._feeds.import_file(path, complete=options.complete))
-            fields = build_audit_fields(
-                hasher.hexdigest(), reply, previous_feeds, self._feeds.current
-            )
+            fields = build_audit_fields(hasher.hexdigest(), reply, previous_feeds, self._feeds.current)
             await audit_call(self._replica, caller, options, **fields)
 
         async with self._feeds.spool("upload", read_chunks()) as path:

@@ -39,9 +39,7 @@ MAX_XZ_MEMORY_BYTES: Final = 96 * 2**20
 _CHUNK_BYTES: Final = 2**16
 _INVALID_HEADER: Final = "invalid member header"
 _XZ_SIGNATURE: Final = b"\xfd7zXZ\0"
-_TOO_MANY_RECORDS: Final = (
-    "the archive has too many records; import a separate archive for each ecosystem"
-)
+_TOO_MANY_RECORDS: Final = "the archive has too many records; import a separate archive for each ecosystem"
 
 _CORRUPTION_ERRORS: Final = (
     lzma.LZMAError,
@@ -140,9 +138,7 @@ def read_records(path: Path) -> Iterator[tuple[str, bytes]]:
         try:
             yield from read_archive(file, path.stat().st_size)
         except _CORRUPTION_ERRORS as error:
-            raise InvalidFeedFile(
-                f"the archive is corrupt ({error!s:.200}); download it again"
-            ) from error
+            raise InvalidFeedFile(f"the archive is corrupt ({error!s:.200}); download it again") from error
 
 
 def _read_tar_xz(file: _BoundedFile, size_bytes: int) -> Iterator[tuple[str, bytes]]:
@@ -156,9 +152,7 @@ def _read_tar_xz(file: _BoundedFile, size_bytes: int) -> Iterator[tuple[str, byt
             # `archive.offset` is the position of the next header.
             stream.max_offset = archive.offset + MAX_TAR_HEADER_BYTES
             if archive.offset > MAX_XZ_RATIO * size_bytes + MAX_ADVISORY_BYTES:
-                raise InvalidFeedFile(
-                    f"the archive's compression ratio exceeds the limit of {MAX_XZ_RATIO}:1"
-                )
+                raise InvalidFeedFile(f"the archive's compression ratio exceeds the limit of {MAX_XZ_RATIO}:1")
             if member.isfile() and member.name.lower().endswith(".json"):
                 stream.seek(member.offset_data)
                 yield member.name, stream.read(min(member.size, MAX_ADVISORY_BYTES + 1))
@@ -184,17 +178,11 @@ def _validate_zip(entries: list[zipfile.ZipInfo], file: _BoundedFile, size_bytes
         raise InvalidFeedFile(f"the archive's compression ratio exceeds the limit of {MAX_RATIO}:1")
     # `zipfile` does not limit the output size of other compression methods.
     if {entry.compress_type for entry in entries} - {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}:
-        raise InvalidFeedFile(
-            "the archive uses a compression method other than deflate; recreate it with `zip`"
-        )
+        raise InvalidFeedFile("the archive uses a compression method other than deflate; recreate it with `zip`")
     # A corrupt length in the central directory hides all later entries, and `zipfile` does not check the count.
     file.seek(max(0, size_bytes - _TAIL_BYTES))
     preceding_bytes, _, end_record = file.read().rpartition(b"PK\x05\x06")
     is_zip64 = preceding_bytes[-20:].startswith(b"PK\x06\x07")
-    declared_count = int.from_bytes(
-        preceding_bytes[-44:-36] if is_zip64 else end_record[6:8], "little"
-    )
+    declared_count = int.from_bytes(preceding_bytes[-44:-36] if is_zip64 else end_record[6:8], "little")
     if declared_count != len(entries):
-        raise zipfile.BadZipFile(
-            f"the central directory lists {len(entries)} of {declared_count} entries"
-        )
+        raise zipfile.BadZipFile(f"the central directory lists {len(entries)} of {declared_count} entries")

@@ -9,10 +9,7 @@ from souverix.v1.advisory_feed_pb2 import Feed, ImportAdvisoriesResponse
 
 
 def build_audit_fields(
-    sha256: str,
-    reply: ImportAdvisoriesResponse,
-    old_feeds: Mapping[str, Feed],
-    new_feeds: Mapping[str, Feed],
+    sha256: str, reply: ImportAdvisoriesResponse, old_feeds: Mapping[str, Feed], new_feeds: Mapping[str, Feed]
 ) -> dict[str, Any]:
     """Returns the `AuditRecord` fields that describe an import.
 
@@ -26,11 +23,7 @@ def build_audit_fields(
         "resource": f"advisories/sha256:{sha256}",
         "message": f"{reply.changed_count} advisories new or changed, {reply.unreadable_count} unreadable",
         "changes": [
-            {
-                "field": name,
-                "old_value": _format_feed(old_feeds.get(name)),
-                "new_value": _format_feed(feed),
-            }
+            {"field": name, "old_value": _format_feed(old_feeds.get(name)), "new_value": _format_feed(feed)}
             for name, feed in new_feeds.items()
             if feed != old_feeds.get(name)
         ],

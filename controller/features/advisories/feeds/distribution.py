@@ -49,11 +49,7 @@ class FeedDistributor:
     """Exchanges feeds with peers, and implements `controller.sync.feeds.BundledFeeds`. Idle until a feed exists."""
 
     def __init__(
-        self,
-        host: Host,
-        feeds: LiveFeeds,
-        pack_service: FeedPackService,
-        ecosystem_tracker: EcosystemTracker,
+        self, host: Host, feeds: LiveFeeds, pack_service: FeedPackService, ecosystem_tracker: EcosystemTracker
     ) -> None:
         self._host = host
         self._exchange = host.links.feeds
@@ -66,12 +62,9 @@ class FeedDistributor:
         self._parent_fetcher: FeedFetcher | None = None
         if (parent_config := host.config.parent) is not None:
             find_parent_packs = partial(
-                self._find_parent_packs,
-                ParentPayloadClient(host.replica, host.links, parent_config),
+                self._find_parent_packs, ParentPayloadClient(host.replica, host.links, parent_config)
             )
-            peer = FeedPeer(
-                f"parent {parent_config.controller}", find_parent_packs, self._fetch_parent_pack
-            )
+            peer = FeedPeer(f"parent {parent_config.controller}", find_parent_packs, self._fetch_parent_pack)
             self._parent_fetcher = FeedFetcher(peer, feeds, host.payloads)
 
     @property
@@ -115,9 +108,7 @@ class FeedDistributor:
         """Tries to fetch a release's SBOMs and any missing feeds for their packages. Raises `OSError`."""
         if self._exchange.in_use.is_set():
             await self._host.get(LiveSboms).fetch_releases(sboms)
-            complete_feeds = {
-                name for name, state in self._feeds.states.items() if state.HasField("archive")
-            }
+            complete_feeds = {name for name, state in self._feeds.states.items() if state.HasField("archive")}
             if await self._ecosystem_tracker.refresh() - complete_feeds:
                 await self._update_from_parent()
 
@@ -156,16 +147,13 @@ class FeedDistributor:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._update_from_parent(), WAIT_S)
         child_states = [
-            FeedState(ecosystem=name) if full else requested_feeds[name]
-            for name in sorted(requested_feeds)
+            FeedState(ecosystem=name) if full else requested_feeds[name] for name in sorted(requested_feeds)
         ]
         try:
             return await self._pack_service.build_packs(child_states)
         except PayloadError as error:
             advice = "export with --without-payload all to omit them"
-            raise PayloadUnavailable(
-                f"failed to add advisories to the bundle: {error}; {advice}"
-            ) from error
+            raise PayloadUnavailable(f"failed to add advisories to the bundle: {error}; {advice}") from error
 
     async def merge(self, digest: str) -> None:
         """Merges a pack from the payload store into the feeds. Raises `PayloadError` or `OSError`."""
@@ -222,13 +210,9 @@ class FeedDistributor:
     async def _find_parent_packs(self, parent: ParentPayloadClient, request: Request) -> list[str]:
         """Requests the digests of the missing advisory packs from the parent controller."""
         if get_effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
-            raise PayloadUnavailable(
-                "in manual sync mode, advisory feeds can be updated only by importing bundles"
-            )
+            raise PayloadUnavailable("in manual sync mode, advisory feeds can be updated only by importing bundles")
         await self._host.carry(0)  # Skip the request while the link does not allow payloads.
-        return await find_packs(
-            await parent.addresses(), tls_to_parent(self._host.replica), request
-        )
+        return await find_packs(await parent.addresses(), tls_to_parent(self._host.replica), request)
 
     async def _fetch_parent_pack(self, digest: str) -> None:
         await self._host.payloads.fetch(digest)
@@ -242,17 +226,14 @@ class FeedDistributor:
             changed_stamps = {
                 (f"replica {replica}", announcement.address): announcement.stamp
                 for replica, announcement in exchange.replicas.items()
-                if announcement.stamp not in (b"", exchange.own_stamp)
-                and announcement.received_s > cutoff_s
+                if announcement.stamp not in (b"", exchange.own_stamp) and announcement.received_s > cutoff_s
             }
             for key in fetchers.keys() - changed_stamps.keys():
                 del fetchers[key]
                 self._feeds.set_problem(key[0], "")
             for key, timestamp in changed_stamps.items():
                 if key not in fetchers:
-                    fetchers[key] = FeedFetcher(
-                        self._create_replica_peer(*key), self._feeds, self._host.payloads
-                    )
+                    fetchers[key] = FeedFetcher(self._create_replica_peer(*key), self._feeds, self._host.payloads)
                 await fetchers[key].update(timestamp, self._build_request(ECOSYSTEMS))
             await asyncio.sleep(INTERVAL_S)
 
@@ -260,9 +241,7 @@ class FeedDistributor:
         def tls() -> ClientTls | None:
             credentials = self._host.replica.credentials
             return (
-                ClientTls.from_credentials(
-                    credentials.current, credentials.current.controller_name()
-                )
+                ClientTls.from_credentials(credentials.current, credentials.current.controller_name())
                 if credentials
                 else None
             )

@@ -41,9 +41,7 @@ class EcosystemTracker:
                     self._packages[package_ecosystem(package)].append(package_id)
         return self.known
 
-    async def find_in_subtree(
-        self, domain: str, sboms: Collection[DeclaredSbom], candidates: set[str]
-    ) -> set[str]:
+    async def find_in_subtree(self, domain: str, sboms: Collection[DeclaredSbom], candidates: set[str]) -> set[str]:
         """Returns the candidate ecosystems that appear in `sboms` or on nodes in a subtree. Raises `OSError`."""
         in_use = set[str]()
         await self._replica.nodes.catch_up()
@@ -56,7 +54,5 @@ class EcosystemTracker:
                     in_use.add(ecosystem)
         for sbom in sboms:
             if candidates - in_use and (document := await self._sboms.load_release_sbom(sbom)):
-                in_use.update(
-                    package_ecosystem(component.package) for component in document.components
-                )
+                in_use.update(package_ecosystem(component.package) for component in document.components)
         return in_use & candidates

@@ -37,9 +37,7 @@ class FeedPeer(NamedTuple):
     fetch: Callable[[str], Awaitable[None]]
 
 
-async def find_packs(
-    addresses: Sequence[str], tls: ClientTls | None, request: Request
-) -> list[str]:
+async def find_packs(addresses: Sequence[str], tls: ClientTls | None, request: Request) -> list[str]:
     """Requests pack digests from the first reachable address. Raises `PayloadUnavailable`."""
     try:
         async with Dialer(OPTIONS) as dialer, await dialer.open(addresses, tls) as connection:
@@ -110,7 +108,5 @@ class FeedFetcher:
         try:
             await self._peer.fetch(digest)
         finally:
-            self._payloads.record_result(
-                digest, None
-            )  # Clear any error: no node needs this payload.
+            self._payloads.record_result(digest, None)  # Clear any error: no node needs this payload.
         self._pending_digest = ""

@@ -39,9 +39,7 @@ class ImportResult(NamedTuple):
     changed: frozenset[str]
 
 
-def import_into(
-    store: FeedStore, path: Path, now_ms: int, *, complete: bool = False
-) -> ImportResult:
+def import_into(store: FeedStore, path: Path, now_ms: int, *, complete: bool = False) -> ImportResult:
     """Atomically imports an archive or a single record. Blocks.
 
     Args:
@@ -87,9 +85,7 @@ class _Importer:
         self._transaction = transaction
         self._now_ms = now_ms
         # Derive the import number from the clock, so that a store restored from a snapshot does not reuse numbers.
-        next_numbers = (
-            state.imports.get(transaction.origin, 0) + 1 for state in transaction.states.values()
-        )
+        next_numbers = (state.imports.get(transaction.origin, 0) + 1 for state in transaction.states.values())
         self._import_number = max([now_ms, *next_numbers])
         #: The number of records that refer to at least one ecosystem.
         self._with_ecosystem_count = 0
@@ -126,9 +122,7 @@ class _Importer:
         if self.reply.changed_count or self.reply.known_count:
             return
         if self.reply.skipped_count:
-            raise InvalidFeedFile(
-                f"the file has no advisories for a supported ecosystem ({', '.join(ECOSYSTEMS)})"
-            )
+            raise InvalidFeedFile(f"the file has no advisories for a supported ecosystem ({', '.join(ECOSYSTEMS)})")
         if not self.reply.unreadable:
             raise InvalidFeedFile("the archive contains no .json files")
         first_unreadable = self.reply.unreadable[0]
@@ -169,9 +163,7 @@ class _Importer:
             if name in self._withdrawals:
                 self._withdrawals.remove(name)
                 with suppress(InvalidAdvisory):  # Archive entries can have duplicate names.
-                    self.reply.skipped_count -= self._put(
-                        self._parse_advisory(content), content, ecosystems
-                    )
+                    self.reply.skipped_count -= self._put(self._parse_advisory(content), content, ecosystems)
 
     def _archive_ecosystems(self) -> list[str]:
         """Returns the ecosystems that the archive was published for.
@@ -187,9 +179,7 @@ class _Importer:
     def _parse_advisory(self, content: bytes) -> Advisory:
         advisory = read_advisory(content)
         if advisory.modified_ms > self._now_ms + MAX_FUTURE_SKEW_MS:
-            raise InvalidAdvisory(
-                "modified: the timestamp is more than a day ahead of the controller's clock"
-            )
+            raise InvalidAdvisory("modified: the timestamp is more than a day ahead of the controller's clock")
         return advisory
 
     def _put(self, advisory: Advisory, content: bytes, ecosystems: Collection[str]) -> bool:
@@ -202,17 +192,11 @@ class _Importer:
         feeds = {*ecosystems, *stored_times_ms}
         if max(stored_times_ms.values(), default=0) > advisory.modified_ms:
             # Use the newer stored record, so that a child gets it no matter which of the feeds it receives.
-            content = transaction.content(
-                max(stored_times_ms, key=stored_times_ms.__getitem__), advisory.id
-            )
+            content = transaction.content(max(stored_times_ms, key=stored_times_ms.__getitem__), advisory.id)
             advisory = read_advisory(content)
-        outdated_feeds = [
-            feed for feed in feeds if stored_times_ms.get(feed, -1) < advisory.modified_ms
-        ]
+        outdated_feeds = [feed for feed in feeds if stored_times_ms.get(feed, -1) < advisory.modified_ms]
         for ecosystem in outdated_feeds:
-            packed_advisory = PackedAdvisory(
-                origin=transaction.origin, number=self._import_number, content=content
-            )
+            packed_advisory = PackedAdvisory(origin=transaction.origin, number=self._import_number, content=content)
             transaction.put(ecosystem, advisory, packed_advisory, ecosystem not in stored_times_ms)
             transaction.state(ecosystem).imports[transaction.origin] = self._import_number
         if outdated_feeds:

@@ -23,9 +23,7 @@ def install(host: Host) -> LiveFeeds:
     settings = host.config.advisories
     feeds = LiveFeeds(host.config.controller.data_dir, settings.max_age_days)
     pack_service = FeedPackService(host, feeds)
-    distributor = FeedDistributor(
-        host, feeds, pack_service, EcosystemTracker(host.replica, host.get(LiveSboms))
-    )
+    distributor = FeedDistributor(host, feeds, pack_service, EcosystemTracker(host.replica, host.get(LiveSboms)))
     host.links.feeds.bundled = distributor
 
     async def wait_until_loaded() -> None:
@@ -34,12 +32,8 @@ def install(host: Host) -> LiveFeeds:
     def stale_feeds() -> Iterator[StaleFeedSignal]:
         for feed in feeds.list_feeds():
             if feed.stale:
-                content_date = (
-                    feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
-                )
-                yield StaleFeedSignal(
-                    feed.ecosystem, content_date, feed.ecosystem in distributor.needed_ecosystems
-                )
+                content_date = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
+                yield StaleFeedSignal(feed.ecosystem, content_date, feed.ecosystem in distributor.needed_ecosystems)
 
     def age_gauges() -> Iterator[catalogue.GaugeValue]:
         for ecosystem, state in feeds.states.items():
@@ -53,9 +47,7 @@ def install(host: Host) -> LiveFeeds:
     host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distributor.wait_for_replicas))
     host.serve(feeds_pb2, pack_service, machines_only=True)
     host.signals.provide(StaleFeedSignal, stale_feeds)
-    host.signals.provide(
-        FeedSourceSignal, lambda: map(FeedSourceSignal._make, feeds.problems.items())
-    )
+    host.signals.provide(FeedSourceSignal, lambda: map(FeedSourceSignal._make, feeds.problems.items()))
     host.add_gauges(age_gauges)
     for source in settings.sources:
         # Imported lazily, because httpx is slow to load.

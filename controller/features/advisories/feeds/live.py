@@ -53,9 +53,7 @@ class LiveFeeds:
             try:
                 self._publish(await asyncio.to_thread(self._load), frozenset())
             except (sqlite3.Error, OSError) as error:
-                self.set_problem(
-                    self.store.path.name, f"{error}; fix the disk problem and restart the replica"
-                )
+                self.set_problem(self.store.path.name, f"{error}; fix the disk problem and restart the replica")
             self.loaded.set()
             await asyncio.Future()
         finally:
@@ -107,9 +105,7 @@ class LiveFeeds:
             with path.open("wb") as file:
                 async for chunk in chunks:
                     if file.tell() + len(chunk) > MAX_FILE_BYTES:
-                        raise InvalidFeedFile(
-                            f"the file is larger than {MAX_FILE_BYTES // 2**30} GiB"
-                        )
+                        raise InvalidFeedFile(f"the file is larger than {MAX_FILE_BYTES // 2**30} GiB")
                     require_free_space(self._directory, len(chunk))
                     await run_disk_io(file.write, chunk)
             yield path
@@ -119,9 +115,7 @@ class LiveFeeds:
     async def import_file(self, path: Path, *, complete: bool = False) -> ImportAdvisoriesResponse:
         """Runs `import_into` in a worker thread and notifies listeners. Raises `InvalidFeedFile` or `OSError`."""
         now_ms = wall_clock_ms()
-        reply = await self._apply_change(
-            lambda: import_into(self.store, path, now_ms, complete=complete)
-        )
+        reply = await self._apply_change(lambda: import_into(self.store, path, now_ms, complete=complete))
         stale_ecosystems = {feed.ecosystem for feed in self.list_feeds() if feed.stale}
         for feed in reply.feeds:
             feed.stale = feed.ecosystem in stale_ecosystems

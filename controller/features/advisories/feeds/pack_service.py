@@ -78,8 +78,7 @@ class FeedPackService(ServicePart):
             ):
                 shared_origins = local_state.imports.keys() & peer_state.imports.keys()
                 base_imports = {
-                    origin: min(local_state.imports[origin], peer_state.imports[origin])
-                    for origin in shared_origins
+                    origin: min(local_state.imports[origin], peer_state.imports[origin]) for origin in shared_origins
                 }
                 async with self._build_lock:
                     digests.append(await self._get_or_build_pack(local_state, base_imports))
@@ -124,10 +123,7 @@ class FeedPackService(ServicePart):
             if domain is None:
                 peer = get_bundle_peer(self._replica.config, self._state, controller)
                 domain = None if peer.is_parent else peer.domain
-        identity_matches = (caller.principal, caller.issued_by) == (
-            f"controller:{controller}",
-            domain,
-        )
+        identity_matches = (caller.principal, caller.issued_by) == (f"controller:{controller}", domain)
         if domain is None or not (identity_matches or self._replica.credentials is None):
             raise AccessDenied(
                 f"{caller.principal} is not a child or replica of this controller, or its identity "

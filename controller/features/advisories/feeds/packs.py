@@ -16,11 +16,7 @@ from controller.features.advisories.feeds.archives import InvalidFeedFile
 from controller.features.advisories.feeds.states import covers, merge
 from controller.features.advisories.feeds.store import FeedStore, FeedTransaction
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
-from controller.features.advisories.osv.records import (
-    MAX_ADVISORY_BYTES,
-    InvalidAdvisory,
-    read_advisory,
-)
+from controller.features.advisories.osv.records import MAX_ADVISORY_BYTES, InvalidAdvisory, read_advisory
 from souverix.internal.v1.feeds_pb2 import FeedPackHeader, PackedAdvisory
 
 #: Maximum size of a record plus its origin and import number.
@@ -79,15 +75,12 @@ def merge_pack(store: FeedStore, file: IO[bytes]) -> PackMergeResult:
     return PackMergeResult(ecosystem, has_base, frozenset(transaction.changed))
 
 
-def _merge_advisory(
-    transaction: FeedTransaction, ecosystem: str, packed_advisory: PackedAdvisory
-) -> None:
+def _merge_advisory(transaction: FeedTransaction, ecosystem: str, packed_advisory: PackedAdvisory) -> None:
     advisory = read_advisory(packed_advisory.content)
     stored_ms = transaction.modified_ms(advisory.id).get(ecosystem, -1)
     # Break ties by content, so that all replicas choose the same record.
     if advisory.modified_ms > stored_ms or (
-        advisory.modified_ms == stored_ms
-        and packed_advisory.content > transaction.content(ecosystem, advisory.id)
+        advisory.modified_ms == stored_ms and packed_advisory.content > transaction.content(ecosystem, advisory.id)
     ):
         transaction.put(ecosystem, advisory, packed_advisory, stored_ms < 0)
 

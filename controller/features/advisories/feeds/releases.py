@@ -27,9 +27,7 @@ class TrackedReleases:
 
     def add(self, advisory: Advisory, release: str) -> None:
         """Records that an advisory has an entry for a release."""
-        latest_ms = (
-            self._notices_ms if advisory.id.startswith(_NOTICE_PREFIXES) else self._records_ms
-        )
+        latest_ms = self._notices_ms if advisory.id.startswith(_NOTICE_PREFIXES) else self._records_ms
         latest_ms[release] = max(latest_ms.get(release, 0), advisory.published_ms)
 
     def list_current(self) -> list[str]:

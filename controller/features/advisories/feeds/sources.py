@@ -64,9 +64,7 @@ class ScheduledSource:
         try:
             self._tls = ssl.create_default_context(cafile=settings.ca or None)
         except (OSError, ValueError) as error:
-            raise ConfigError(
-                f"failed to load the CA file of advisory {self._name}: {error}"
-            ) from error
+            raise ConfigError(f"failed to load the CA file of advisory {self._name}: {error}") from error
 
     async def run(self, journal: Journal) -> None:
         """Imports immediately and then at the configured interval, until cancelled."""
@@ -95,14 +93,9 @@ class ScheduledSource:
         return ""
 
     async def _import(self, journal: Journal) -> None:
-        url, headers = (
-            self._settings.url,
-            {b"Accept-Encoding": b"identity", **self._conditional_headers},
-        )
+        url, headers = (self._settings.url, {b"Accept-Encoding": b"identity", **self._conditional_headers})
         proxy_options = httpx_options(url, os.environ)
-        async with httpx.AsyncClient(
-            verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy_options
-        ) as http:
+        async with httpx.AsyncClient(verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy_options) as http:
             request = http.build_request("GET", url, headers=headers)
             for _ in range(MAX_REDIRECTS + 1):
                 async with aclosing(await http.send(request, stream=True)) as response:
@@ -147,9 +140,7 @@ class ScheduledSource:
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
         self._conditional_headers = {
-            _CONDITIONAL_HEADERS[header]: value
-            for header, value in headers
-            if header in _CONDITIONAL_HEADERS
+            _CONDITIONAL_HEADERS[header]: value for header, value in headers if header in _CONDITIONAL_HEADERS
         }
 
 

@@ -40,8 +40,7 @@ def merge_archive(state: FeedState, archive: WholeArchive) -> None:
     """Records an archive in `state`. The newer archive wins, unless it is too small to be complete."""
     candidates = (state.archive, archive)
     older_archive, newer_archive = sorted(
-        candidates,
-        key=lambda entry: (entry.content_ms, entry.advisory_count, -entry.unreadable_count),
+        candidates, key=lambda entry: (entry.content_ms, entry.advisory_count, -entry.unreadable_count)
     )
     chosen_archive = (
         newer_archive
@@ -61,9 +60,7 @@ def merge_archive(state: FeedState, archive: WholeArchive) -> None:
 
 def compute_stamp(states: Iterable[FeedState]) -> bytes:
     """Returns a hash that changes whenever the feeds change, or empty bytes if there are no feeds."""
-    parts = [
-        (state.ecosystem, state.advisory_count, sorted(state.imports.items())) for state in states
-    ]
+    parts = [(state.ecosystem, state.advisory_count, sorted(state.imports.items())) for state in states]
     return hashlib.sha256(json.dumps(sorted(parts)).encode()).digest()[:16] if parts else b""
 
 

@@ -88,13 +88,9 @@ class FeedTransaction:
     def content(self, ecosystem: str, id_: str) -> bytes:
         """Returns an advisory's OSV record. The advisory must exist in the feed."""
         query = "SELECT content FROM advisory WHERE id = ? AND ecosystem = ?"
-        return _decompress(
-            zstandard.ZstdDecompressor(), self._db.execute(query, (id_, ecosystem)).fetchone()[0]
-        )
+        return _decompress(zstandard.ZstdDecompressor(), self._db.execute(query, (id_, ecosystem)).fetchone()[0])
 
-    def put(
-        self, ecosystem: str, advisory: Advisory, packed_advisory: PackedAdvisory, is_new: bool
-    ) -> None:
+    def put(self, ecosystem: str, advisory: Advisory, packed_advisory: PackedAdvisory, is_new: bool) -> None:
         """Adds or replaces an advisory. Obsolete package and alias index rows remain, and readers filter them out.
 
         Args:
@@ -109,14 +105,7 @@ class FeedTransaction:
             self._checked_bytes = self._written_bytes + CHECK_EVERY_BYTES
             # The WAL is eventually copied into the database, and indexes are about as large as the rows.
             require_free_space(self._directory, 2 * self._checked_bytes)
-        row = (
-            id_,
-            ecosystem,
-            advisory.modified_ms,
-            packed_advisory.origin,
-            packed_advisory.number,
-            content,
-        )
+        row = (id_, ecosystem, advisory.modified_ms, packed_advisory.origin, packed_advisory.number, content)
         self._db.execute("INSERT OR REPLACE INTO advisory VALUES (?, ?, ?, ?, ?, ?)", row)
         packages = [(*key, id_) for key in advisory.entries]
         self._db.executemany("INSERT OR IGNORE INTO package VALUES (?, ?, ?)", packages)
@@ -125,9 +114,7 @@ class FeedTransaction:
         self.state(ecosystem).advisory_count += is_new
         self.changed.add(id_)
 
-    def advisories_since(
-        self, ecosystem: str, imports: Mapping[str, int]
-    ) -> Iterator[PackedAdvisory]:
+    def advisories_since(self, ecosystem: str, imports: Mapping[str, int]) -> Iterator[PackedAdvisory]:
         """Yields a feed's advisories that are newer than the version vector `imports`, in a deterministic order."""
         decompressor = zstandard.ZstdDecompressor()
         query = "SELECT DISTINCT origin FROM advisory WHERE ecosystem = ? ORDER BY origin"
@@ -188,9 +175,7 @@ class FeedStore:
         """
         keys = {(ecosystem, name) for name in names}
         id_query = f"SELECT id FROM package WHERE ecosystem = ? AND name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
-        candidates = self._query_advisories(
-            id_query, ecosystem, json.dumps([name for _, name in keys])
-        )
+        candidates = self._query_advisories(id_query, ecosystem, json.dumps([name for _, name in keys]))
         return [
             advisory._replace(entries=entries)
             for advisory in candidates
@@ -202,11 +187,7 @@ class FeedStore:
         names = {id_.upper() for id_ in ids}
         query = f"SELECT id FROM alias WHERE name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
         candidates = self._query_advisories(query, json.dumps(list(names)))
-        return [
-            advisory
-            for advisory in candidates
-            if not names.isdisjoint(map(str.upper, advisory.ids))
-        ]
+        return [advisory for advisory in candidates if not names.isdisjoint(map(str.upper, advisory.ids))]
 
     @contextmanager
     def snapshot(self) -> Iterator[FeedTransaction]:
@@ -217,11 +198,7 @@ class FeedStore:
     @contextmanager
     def transaction(self) -> Iterator[FeedTransaction]:
         """Yields a write transaction, which commits durably on exit and rolls back on an exception."""
-        with (
-            self._write_lock,
-            self._detect_corruption(),
-            closing(self._begin("BEGIN IMMEDIATE")) as db,
-        ):
+        with self._write_lock, self._detect_corruption(), closing(self._begin("BEGIN IMMEDIATE")) as db:
             transaction = FeedTransaction(db, self._closed, self.path.parent)
             yield transaction
             rows = [(name, state.SerializeToString()) for name, state in transaction.states.items()]
@@ -230,9 +207,7 @@ class FeedStore:
 
     def _query_advisories(self, id_query: str, *values: str) -> Iterator[Advisory]:
         """Yields the newest version of each advisory selected by `id_query`, which must be trusted SQL."""
-        query = (
-            f"SELECT content, max(modified_ms) FROM advisory WHERE id IN ({id_query}) GROUP BY id"  # noqa: S608
-        )
+        query = f"SELECT content, max(modified_ms) FROM advisory WHERE id IN ({id_query}) GROUP BY id"  # noqa: S608
         decompressor = zstandard.ZstdDecompressor()
         with self._detect_corruption():
             for content, _ in self._query(query, *values):
@@ -274,10 +249,7 @@ class FeedStore:
             except sqlite3.DatabaseError as error:
                 if error.sqlite_errorcode not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                     raise
-                _log.error(
-                    "advisory feed database is corrupt; starting without feeds",
-                    extra={"error": str(error)},
-                )
+                _log.error("advisory feed database is corrupt; starting without feeds", extra={"error": str(error)})
                 for suffix in ("-wal", "-shm", ""):
                     self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
                 self._db = self._open()

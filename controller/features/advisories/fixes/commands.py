@@ -60,9 +60,7 @@ class Fix(NamedTuple):
 class FixCommands:
     """Chooses fix commands to run against the controller of `home_domain`. Caches reads, so create one per pass."""
 
-    def __init__(
-        self, state: FederationState, supply_policy: AdmissionPolicy, home_domain: str
-    ) -> None:
+    def __init__(self, state: FederationState, supply_policy: AdmissionPolicy, home_domain: str) -> None:
         self._state, self._supply_policy, self._home_domain = state, supply_policy, home_domain
         self._policies_on_path = functools.cache(functools.partial(get_policies_on_path, state))
         self._effective = functools.cache(self._get_effective_state)
@@ -87,9 +85,7 @@ class FixCommands:
         """Chooses the fix command for one node, based on which declaration determines its version."""
         effective = self._effective(fix.domain, node)
         source = effective.decided_by.get(str(GovernedField("target_version", fix.component)))
-        policy = next(
-            (candidate for candidate in effective.policies if candidate.name == source), None
-        )
+        policy = next((candidate for candidate in effective.policies if candidate.name == source), None)
         is_desired = fix.is_declared_in(effective.desired)
         if is_desired and not (policy and policy.spec.HasField("strategy")):
             return "command", "apply-desired", node
@@ -99,9 +95,7 @@ class FixCommands:
         # A zone-level policy has no effect on a node that overrides the version or explicitly selects a policy.
         if (source and not policy) or effective.desired.policy:
             return override_args
-        return (
-            self._zone_patch_command(fix, set(policy.spec.tags if policy else ())) or override_args
-        )
+        return self._zone_patch_command(fix, set(policy.spec.tags if policy else ())) or override_args
 
     def _can_edit(self, fix: Fix, policy: PolicyAtRevision) -> bool:
         """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
@@ -121,18 +115,13 @@ class FixCommands:
 
     def _could_downgrade(self, fix: Fix, tags: set[str]) -> bool:
         """Returns whether a new zone-level policy for `tags` could override a newer version that a node inherits."""
-        policies, field = (
-            self._policies_on_path(fix.domain),
-            GovernedField("target_version", fix.component),
-        )
+        policies, field = (self._policies_on_path(fix.domain), GovernedField("target_version", fix.component))
         for policy in policies:
             can_be_overridden = policy.domain != fix.domain and not policy.spec.enforced
             change = fix.version_in(policy.spec), fix.version
             if can_be_overridden and (is_downgrade(*change) or is_order_ambiguous(*change)):
                 node_tags = tags.union(policy.spec.tags)
-                matching_policies = [
-                    other for other in policies if node_tags.issuperset(other.spec.tags)
-                ]
+                matching_policies = [other for other in policies if node_tags.issuperset(other.spec.tags)]
                 if merge_policies(matching_policies).decided_by.get(str(field)) == policy.name:
                     return True
         return False
@@ -151,20 +140,11 @@ class FixCommands:
                 priority = min(priority, spec.priority - 1)
         if self._could_downgrade(fix, tags):
             return None
-        id_prefix = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[
-            :MAX_ID_PREFIX_LENGTH
-        ].rstrip("-")
+        id_prefix = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[:MAX_ID_PREFIX_LENGTH].rstrip("-")
         policy_id, suffixes = id_prefix, itertools.count(2)
         while exists(self._state, fix.domain, f"policies/{policy_id}"):
             policy_id = f"{id_prefix}-{next(suffixes)}"
         options = [word for tag in sorted(tags) for word in ("--node-tag", tag)]
         if priority:
             options += ["--priority", str(priority)]
-        return (
-            "create",
-            "policy",
-            f"{fix.domain}/{policy_id}",
-            *fix.option,
-            *options,
-            *_STRATEGY_ARGS,
-        )
+        return ("create", "policy", f"{fix.domain}/{policy_id}", *fix.option, *options, *_STRATEGY_ARGS)

@@ -16,11 +16,7 @@ from controller.features.advisories.fixes.selection import (
     OverflowSummary,
     VulnerabilitySelection,
 )
-from controller.features.advisories.fixes.suggestions import (
-    MAX_NAMES_PER_ITEM,
-    FixFinder,
-    FixSuggestion,
-)
+from controller.features.advisories.fixes.suggestions import MAX_NAMES_PER_ITEM, FixFinder, FixSuggestion
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.fleet.attention.rules import Severity
@@ -66,19 +62,8 @@ _QUEUE_KEY: Final = "items"
 class VulnerabilityItems:
     """Computes a replica's vulnerability attention items. Start `run` as a background task before use."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        feeds: LiveFeeds,
-        matches: LiveMatches,
-        load_findings: FindingsLoader,
-    ) -> None:
-        self._replica, self._feeds, self._matches, self._load_findings = (
-            replica,
-            feeds,
-            matches,
-            load_findings,
-        )
+    def __init__(self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, load_findings: FindingsLoader) -> None:
+        self._replica, self._feeds, self._matches, self._load_findings = (replica, feeds, matches, load_findings)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._selection: VulnerabilitySelection | None = None
@@ -128,18 +113,13 @@ class VulnerabilityItems:
         if (inputs := (revision, self._commit_count)) == self._suggestion_revision:
             return
         home_domain, columns = self._replica.config.controller.domain, self._replica.nodes.columns
-        fix_finder = FixFinder(
-            state, home_domain, self._load_findings, columns.ids.get_id, wall_clock_ms()
-        )
+        fix_finder = FixFinder(state, home_domain, self._load_findings, columns.ids.get_id, wall_clock_ms())
         items = [_build_overflow_item(*entry) for entry in self._selection.overflow.items()]
         for affected_nodes in self._selection.affected:
             can_suggest_fix = affected_nodes.component and affected_nodes.is_known
             items.append(
                 _build_item(
-                    affected_nodes,
-                    await fix_finder.suggest(affected_nodes)
-                    if can_suggest_fix
-                    else FixSuggestion(""),
+                    affected_nodes, await fix_finder.suggest(affected_nodes) if can_suggest_fix else FixSuggestion("")
                 )
             )
             await asyncio.sleep(0)
@@ -163,13 +143,7 @@ def _build_item(affected_nodes: AffectedNodes, suggestion: FixSuggestion) -> Vul
         if affected_nodes.is_known
         else "cannot determine whether the currently installed version is affected",
     )
-    search_command = [
-        "get",
-        "affected-nodes",
-        affected_nodes.vulnerability,
-        "--domain",
-        affected_nodes.domain,
-    ]
+    search_command = ["get", "affected-nodes", affected_nodes.vulnerability, "--domain", affected_nodes.domain]
     if not affected_nodes.is_known:
         search_command.append("--unknown")
     location = f"in {affected_nodes.component}" if affected_nodes.component else "on hosts"

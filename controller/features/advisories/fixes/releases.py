@@ -40,8 +40,7 @@ FETCH_COOLDOWN_S: Final = 60.0
 
 #: Follows a list of coverage gaps if an SBOM is pending, because bundles omit the SBOMs of unused releases.
 PENDING_SBOM_HINT: Final = (
-    " (for an air-gapped site, run `bundle export --with-payload` at the parent "
-    "to include the SBOM)"
+    " (for an air-gapped site, run `bundle export --with-payload` at the parent to include the SBOM)"
 )
 
 _LEVELS: Final = {severity: level for level, severity in SEVERITIES.items()}
@@ -69,9 +68,7 @@ class ReleaseFindings:
         self.gaps = [gap.reason for gap in scan.gaps()]
         self.has_pending_sbom = bool(scan.locations_with_pending_sbom())
         #: Whether a suppression may apply. If not, the findings are the same in all domains.
-        self.depends_on_domain = any(
-            scan.suppressions.mentions(vulnerability.ids) for vulnerability in vulnerabilities
-        )
+        self.depends_on_domain = any(scan.suppressions.mentions(vulnerability.ids) for vulnerability in vulnerabilities)
         self._exposures: dict[str, int] = {}
 
     async def exposure(self, id_: str) -> int:
@@ -99,14 +96,10 @@ class ReleaseFindings:
         return replace(self.scan, matches=replace(matches, origins=origins)).exposure(id_)
 
 
-def _select_undecided(
-    scan: VulnerabilityScan, vulnerability: MatchedVulnerability
-) -> MatchedVulnerability | None:
+def _select_undecided(scan: VulnerabilityScan, vulnerability: MatchedVulnerability) -> MatchedVulnerability | None:
     """Rates a vulnerability by its undecided, unsuppressed findings. Returns None if there are none."""
     verdicts = {
-        id_: verdict
-        for id_, verdict in vulnerability.verdicts.items()
-        if verdict.status is MatchStatus.UNKNOWN
+        id_: verdict for id_, verdict in vulnerability.verdicts.items() if verdict.status is MatchStatus.UNKNOWN
     }
     findings = scan.findings(vulnerability._replace(verdicts=verdicts))
     if unsuppressed := [finding.verdict for finding in findings if finding.suppression is None]:
@@ -117,9 +110,7 @@ def _select_undecided(
 def _ecosystem_family(ecosystem: str) -> str:
     """Returns a language ecosystem unchanged, and "distributions" for any distribution, even one unknown to OSV."""
     definition = ECOSYSTEMS.get(ecosystem)
-    return (
-        ecosystem if definition and definition.type not in DISTRIBUTION_TYPES else "distributions"
-    )
+    return ecosystem if definition and definition.type not in DISTRIBUTION_TYPES else "distributions"
 
 
 FindingsLoader = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
@@ -143,9 +134,7 @@ async def find_severity_violation(
     return ""
 
 
-def _check_limit(
-    policy: artifact_pb2.SupplyPolicySpec, release: ReviewedRelease, findings: ReleaseFindings
-) -> str:
+def _check_limit(policy: artifact_pb2.SupplyPolicySpec, release: ReviewedRelease, findings: ReleaseFindings) -> str:
     """Returns why the policy of `release.domain` rejects a release, or an empty string if the release passes."""
     limit = _LEVELS.get(policy.severity_limit, SeverityLevel.UNKNOWN)
     too_severe = {level for level in SeverityLevel if level > limit}
@@ -175,9 +164,7 @@ def _check_limit(
     )
 
 
-def _format_with_levels(
-    vulnerabilities: Iterable[MatchedVulnerability], levels: set[SeverityLevel]
-) -> str:
+def _format_with_levels(vulnerabilities: Iterable[MatchedVulnerability], levels: set[SeverityLevel]) -> str:
     """Lists the vulnerabilities that have one of `levels`, as in "CVE-2021-44228 (critical)"."""
     return format_list(
         f"{vulnerability.id} ({level.name.lower()})"
@@ -189,9 +176,7 @@ def _format_with_levels(
 class ReleaseReviewer:
     """Implements `ReleaseReview` using the replica's advisory matches."""
 
-    def __init__(
-        self, state: FederationState, matches: LiveMatches, distribution: FeedDistributor
-    ) -> None:
+    def __init__(self, state: FederationState, matches: LiveMatches, distribution: FeedDistributor) -> None:
         self._state, self._matches, self._distribution = state, matches, distribution
         #: The monotonic time until which reviews skip fetching from peers.
         self._cooldown_until_s = 0.0
@@ -209,11 +194,7 @@ class ReleaseReviewer:
         """Fetches a release's SBOMs and feeds, so that the limit also applies to releases that a zone has never run."""
         spec, owner = release.spec, release.artifact.split("/")[1]
         references = (spec.sbom, *(content.sbom for content in spec.platforms))
-        sboms = {
-            DeclaredSbom.from_reference(owner, reference)
-            for reference in references
-            if reference.digest
-        }
+        sboms = {DeclaredSbom.from_reference(owner, reference) for reference in references if reference.digest}
         try:
             await asyncio.wait_for(self._distribution.prefetch(sboms), FETCH_TIMEOUT_S)
         except TimeoutError:
@@ -225,10 +206,7 @@ class ReleaseReviewer:
             await self._prefetch(release)
         findings = await self.findings(release)
         if not findings.scan.is_current:
-            stores, cause = (
-                findings.scan.stores,
-                "advisories are still being matched; retry later",
-            )
+            stores, cause = (findings.scan.stores, "advisories are still being matched; retry later")
             if stores is not None and stores.feeds.corruption:
                 cause = f"failed to read the advisory store: {stores.feeds.corruption}"
             raise ServiceError(
@@ -244,12 +222,9 @@ class ReleaseReviewer:
         if await self._matches.revision() is None:
             return plan_pb2.VulnerabilityChange(unknown=["this controller has no advisory feeds"])
         component, old_version, new_version, *_ = change
-        result = plan_pb2.VulnerabilityChange(
-            component=component, from_version=old_version, to_version=new_version
-        )
+        result = plan_pb2.VulnerabilityChange(component=component, from_version=old_version, to_version=new_version)
         old_findings, new_findings = [
-            await self.findings(release) if release else None
-            for release in (change.old, change.new)
+            await self.findings(release) if release else None for release in (change.old, change.new)
         ]
         old_affected, new_affected = (
             findings.affected if findings else {} for findings in (old_findings, new_findings)
@@ -265,38 +240,19 @@ class ReleaseReviewer:
                 unknown_ids.append(id_)
         _fill_sample(result.fixed, fixed)
         _fill_sample(
-            result.introduced,
-            [
-                vulnerability
-                for id_, vulnerability in new_affected.items()
-                if id_ not in old_affected
-            ],
+            result.introduced, [vulnerability for id_, vulnerability in new_affected.items() if id_ not in old_affected]
         )
         _fill_sample(
-            result.remaining,
-            [vulnerability for id_, vulnerability in new_affected.items() if id_ in old_affected],
+            result.remaining, [vulnerability for id_, vulnerability in new_affected.items() if id_ in old_affected]
         )
         if new_findings:
             unknown_ids += [id_ for id_ in new_findings.undecided if id_ not in new_affected]
-        reasons = (
-            [f"whether version {new_version} is affected by {format_list(unknown_ids)}"]
-            if unknown_ids
-            else []
-        )
+        reasons = [f"whether version {new_version} is affected by {format_list(unknown_ids)}"] if unknown_ids else []
         if suppressed:
-            reasons.append(
-                f"version {new_version}: suppressed, but not known to be fixed: {format_list(suppressed)}"
-            )
-        reasons += [
-            f"version {new_version}: {gap}"
-            for gap in (new_findings.gaps if new_findings else ["no artifact"])
-        ]
+            reasons.append(f"version {new_version}: suppressed, but not known to be fixed: {format_list(suppressed)}")
+        reasons += [f"version {new_version}: {gap}" for gap in (new_findings.gaps if new_findings else ["no artifact"])]
         if old_version:
-            gaps = (
-                old_findings.gaps
-                if old_findings
-                else ["the nodes' measurements match no registered release"]
-            )
+            gaps = old_findings.gaps if old_findings else ["the nodes' measurements match no registered release"]
             reasons += [f"version {old_version}: {gap}" for gap in gaps]
         scans = [findings.scan for findings in (old_findings, new_findings) if findings]
         if not all(scan.is_current for scan in scans):
@@ -315,9 +271,7 @@ def format_list(names: Iterable[str], limit: int = MAX_LISTED_VULNERABILITIES) -
     return ", ".join(unique_names[:limit]) + more
 
 
-def _fill_sample(
-    sample: plan_pb2.VulnerabilitySample, vulnerabilities: Sequence[MatchedVulnerability]
-) -> None:
+def _fill_sample(sample: plan_pb2.VulnerabilitySample, vulnerabilities: Sequence[MatchedVulnerability]) -> None:
     if vulnerabilities:
         sample.count = len(vulnerabilities)
     for vulnerability in vulnerabilities[:MAX_LISTED_VULNERABILITIES]:

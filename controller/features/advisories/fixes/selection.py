@@ -78,11 +78,7 @@ def item_subject(vulnerability: str, component: str) -> str:
 def needs_attention(vulnerability: MatchedVulnerability) -> bool:
     """Returns whether a vulnerability is present, has a fix, and is not rated unimportant."""
     is_present = vulnerability.status is MatchStatus.AFFECTED
-    return (
-        is_present
-        and vulnerability.has_fix
-        and vulnerability.severity.level is not SeverityLevel.UNIMPORTANT
-    )
+    return is_present and vulnerability.has_fix and vulnerability.severity.level is not SeverityLevel.UNIMPORTANT
 
 
 class VulnerabilitySelection:
@@ -92,12 +88,9 @@ class VulnerabilitySelection:
         self._scan = scan
         locations = scan.uses.locations
         self._domain_codes = {
-            name: code
-            for code, name in enumerate(dict.fromkeys(entry.domain for entry in locations))
+            name: code for code, name in enumerate(dict.fromkeys(entry.domain for entry in locations))
         }
-        domain_codes = np.array(
-            [self._domain_codes[location.domain] for location in locations], np.int64
-        )
+        domain_codes = np.array([self._domain_codes[location.domain] for location in locations], np.int64)
         self._domain_of_use = domain_codes[scan.uses.location_codes]
         #: Maps an item subject to its rank in each domain. Ranks vary because distributions rate differently.
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
@@ -132,9 +125,7 @@ class VulnerabilitySelection:
     def _is_pending(self, domain: str, subject: str) -> bool:
         """Returns whether the SBOM or feed needed to evaluate an attention item has been missing since startup."""
         if subject == OVERFLOW_SUBJECT:
-            return any(
-                pending_domain == domain for pending_domain, _ in self._pending_since_startup
-            )
+            return any(pending_domain == domain for pending_domain, _ in self._pending_since_startup)
         return (domain, subject.partition("/components/")[2]) in self._pending_since_startup
 
     def _select_most_severe(self) -> Iterator[AffectedNodes]:
@@ -164,17 +155,11 @@ class VulnerabilitySelection:
             _, vulnerability, component = causes[index]
             yield from self._collect_affected_nodes(vulnerability, component, domains)
 
-    def _fixable_by_component(
-        self, vulnerability: MatchedVulnerability
-    ) -> dict[str, list[VulnerabilityFinding]]:
+    def _fixable_by_component(self, vulnerability: MatchedVulnerability) -> dict[str, list[VulnerabilityFinding]]:
         by_component = defaultdict(list)
         for finding in self._scan.findings(vulnerability):
             is_active = finding.is_affected and finding.suppression is None
-            if (
-                is_active
-                and finding.fixed_version
-                and finding.severity.level is not SeverityLevel.UNIMPORTANT
-            ):
+            if is_active and finding.fixed_version and finding.severity.level is not SeverityLevel.UNIMPORTANT:
                 by_component[finding.component].append(finding)
         return by_component
 
@@ -200,15 +185,11 @@ class VulnerabilitySelection:
                 frozenset(match.version for match in rows_by_finding),
                 frozenset((match.package, match.fixed_version) for match in rows_by_finding),
                 reboot_count=sum(
-                    len(part)
-                    for match, part in rows_by_finding.items()
-                    if match.verdict.is_fix_installed
+                    len(part) for match, part in rows_by_finding.items() if match.verdict.is_fix_installed
                 ),
             )
 
-    def _carry_over_unknown(
-        self, previous_selection: VulnerabilitySelection
-    ) -> list[AffectedNodes]:
+    def _carry_over_unknown(self, previous_selection: VulnerabilitySelection) -> list[AffectedNodes]:
         """Records the previously affected nodes whose status is now unknown.
 
         Returns the previous items that remain open only because of such nodes.
@@ -217,18 +198,13 @@ class VulnerabilitySelection:
         is_sbom_missing = (uses.documents < 0) | (uses.documents >= matches.documents)
         without_sbom = self._group_by_location([np.flatnonzero(is_sbom_missing)])
         find_undecided = functools.cache(self._find_undecided_uses)
-        inconclusive = functools.cache(
-            lambda package: self._group_by_location([self._scan.inconclusive_uses(package)])
-        )
+        inconclusive = functools.cache(lambda package: self._group_by_location([self._scan.inconclusive_uses(package)]))
         retained_items: dict[str, list[AffectedNodes]] = defaultdict(list)
         for item in previous_selection.affected:
             if (vulnerability := matches.vulnerabilities.get(item.vulnerability)) is None:
                 continue  # The advisories were withdrawn or corrected.
             location, key = (item.domain, item.component), (item.domain, item.subject)
-            unknown_uses = [
-                *without_sbom.get(location, ()),
-                *find_undecided(vulnerability.id).get(location, ()),
-            ]
+            unknown_uses = [*without_sbom.get(location, ()), *find_undecided(vulnerability.id).get(location, ())]
             for package in {was_affected.package for was_affected, _ in item.packages}:
                 unknown_uses += inconclusive(package).get(location, ())
             rows = [
@@ -238,38 +214,26 @@ class VulnerabilitySelection:
             ]
             if not rows:
                 continue
-            was_affected = np.append(
-                item.rows, previous_selection._unknown_rows.get(key, item.rows)
-            )
+            was_affected = np.append(item.rows, previous_selection._unknown_rows.get(key, item.rows))
             if len(remaining_rows := np.intersect1d(was_affected, np.concatenate(rows))):
                 self._unknown_rows[key] = remaining_rows
                 if not self._is_present(*key):
                     retained_items[item.domain].append(
                         item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
                     )
-        return [
-            retained_item
-            for items in retained_items.values()
-            for retained_item in items[:MAX_ITEMS]
-        ]
+        return [retained_item for items in retained_items.values() for retained_item in items[:MAX_ITEMS]]
 
     def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
         """Returns the (node, SBOM) pairs whose exposure is unknown, as indices grouped by (domain, component)."""
         matched = self._scan.matches.vulnerabilities[vulnerability]
-        verdicts = {
-            id_: verdict
-            for id_, verdict in matched.verdicts.items()
-            if verdict.status is MatchStatus.UNKNOWN
-        }
+        verdicts = {id_: verdict for id_, verdict in matched.verdicts.items() if verdict.status is MatchStatus.UNKNOWN}
         findings = self._scan.findings(matched._replace(verdicts=verdicts))
         undecided = [finding.uses for finding in findings if finding.suppression is None]
         builds = (identify_build(self._scan.matches.components[id_]) for id_ in matched.verdicts)
         uncovered = self._scan.uncovered_uses(build.key for build in builds if build)
         return self._group_by_location([*undecided, uncovered])
 
-    def _group_by_location(
-        self, selections: Iterable[IntArray]
-    ) -> dict[tuple[str, str], list[IntArray]]:
+    def _group_by_location(self, selections: Iterable[IntArray]) -> dict[tuple[str, str], list[IntArray]]:
         """Groups indices into the `SbomUses` table by (domain, component). Each array covers a single location."""
         uses, groups = self._scan.uses, defaultdict(list)
         for use_indexes in selections:
@@ -288,8 +252,7 @@ class VulnerabilitySelection:
         uses, suppressions = self._scan.uses, self._scan.suppressions
         product = uses.locations[uses.location_codes[use_index]].product
         return all(
-            suppressions.find(affected_nodes.domain, vulnerability.ids, package, product)
-            is not None
+            suppressions.find(affected_nodes.domain, vulnerability.ids, package, product) is not None
             for package, _ in affected_nodes.packages
         )
 

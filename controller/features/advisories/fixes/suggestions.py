@@ -58,11 +58,7 @@ class FixFinder:
         node_id_at_row: Callable[[int], str],
         now_ms: int,
     ) -> None:
-        self._state, self._load_findings, self._node_id_at_row = (
-            state,
-            load_findings,
-            node_id_at_row,
-        )
+        self._state, self._load_findings, self._node_id_at_row = (state, load_findings, node_id_at_row)
         self._platform = functools.cache(self._read_platform)
         self._supply_policy = AdmissionPolicy(state, now_ms)
         self._commands = FixCommands(state, self._supply_policy, home_domain)
@@ -79,9 +75,7 @@ class FixFinder:
         """
         domain, component = affected_nodes.domain, affected_nodes.component
         fallback, blocker = None, ""
-        for version, release, is_verified in self._cached_later_releases(
-            domain, component, affected_nodes.versions
-        ):
+        for version, release, is_verified in self._cached_later_releases(domain, component, affected_nodes.versions):
             findings, name = await self._get_findings(release), f"{component} {version}"
             exposure = await findings.exposure(affected_nodes.vulnerability)
             if exposure == artifact_pb2.EXPOSURE_AFFECTED:
@@ -93,9 +87,7 @@ class FixFinder:
                     blocker += PENDING_SBOM_HINT
             elif not is_verified:
                 blocker = f"{name} would fix the vulnerability, but is not verified"
-            elif unsupported_platforms := await self._unsupported_platforms(
-                release.spec, affected_nodes
-            ):
+            elif unsupported_platforms := await self._unsupported_platforms(release.spec, affected_nodes):
                 blocker = (
                     f"{name} would fix the vulnerability, but is not available for "
                     f"{format_list(unsupported_platforms, MAX_NAMES_PER_ITEM)}"
@@ -107,20 +99,15 @@ class FixFinder:
                 text = f"{name} fixes it" if is_fixed else f"suppressed in {name}"
                 if findings.gaps:
                     text += f" based on incomplete data ({format_list(findings.gaps, MAX_NAMES_PER_ITEM)})"
-                sample = affected_nodes.rows[
-                    :: math.ceil(len(affected_nodes.rows) / SAMPLE_SIZE)
-                ].tolist()
+                sample = affected_nodes.rows[:: math.ceil(len(affected_nodes.rows) / SAMPLE_SIZE)].tolist()
                 command = self._commands.suggest_command(
                     Fix(domain, component, version), map(self._node_id_at_row, sample)
                 )
-                other_ids = [
-                    id_ for id_, other in findings.affected.items() if needs_attention(other)
-                ]
+                other_ids = [id_ for id_, other in findings.affected.items() if needs_attention(other)]
                 if not other_ids:
                     return FixSuggestion(text, command)
                 fallback = fallback or FixSuggestion(
-                    f"{text}, but is affected by {format_list(other_ids, MAX_NAMES_PER_ITEM)}",
-                    command,
+                    f"{text}, but is affected by {format_list(other_ids, MAX_NAMES_PER_ITEM)}", command
                 )
         return fallback or FixSuggestion(
             blocker or f"no later release of {component} is known to fix the vulnerability"
@@ -150,9 +137,7 @@ class FixFinder:
                 releases.append((version, release, coverage.is_verified))
         return releases
 
-    async def _unsupported_platforms(
-        self, spec: artifact_pb2.ArtifactSpec, affected_nodes: AffectedNodes
-    ) -> list[str]:
+    async def _unsupported_platforms(self, spec: artifact_pb2.ArtifactSpec, affected_nodes: AffectedNodes) -> list[str]:
         """Returns the affected nodes' platforms that a release does not support. Unknown platforms are ignored."""
         platform_pairs = set[tuple[str, str]]()
         for start in range(0, len(affected_nodes.rows), NODES_PER_SLICE) if spec.platforms else ():
@@ -164,11 +149,7 @@ class FixFinder:
             for architecture, model in platform_pairs
             if architecture
         )
-        return sorted(
-            format_platform(platform)
-            for platform in platforms
-            if select_content(spec, platform) is None
-        )
+        return sorted(format_platform(platform) for platform in platforms if select_content(spec, platform) is None)
 
     def _read_platform(self, domain: str, row: int) -> tuple[str, str]:
         platform = read_node_platform(self._state, domain, f"nodes/{self._node_id_at_row(row)}")

@@ -28,13 +28,7 @@ from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.supply.artifacts import ArtifactMethods
 from controller.features.supply.sboms.api import MAX_PURLS, count_nodes_by_exposure
-from controller.features.supply.sboms.exposure import (
-    EXPOSURES_BY_RANK,
-    NEVER,
-    RANK,
-    UNSELECTED,
-    Ranks,
-)
+from controller.features.supply.sboms.exposure import EXPOSURES_BY_RANK, NEVER, RANK, UNSELECTED, Ranks
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.fields import check_id
@@ -141,9 +135,7 @@ class VulnerabilityQueries(ServicePart):
         return self._with_as_of_time(await asyncio.to_thread(list_page, request, scan), domains)
 
     def _with_as_of_time(self, reply: Any, domains: Sequence[str]) -> Any:
-        if (
-            as_of_time := get_current_freshness(self._replica).find_oldest_as_of_time(domains)
-        ) is not None:
+        if (as_of_time := get_current_freshness(self._replica).find_oldest_as_of_time(domains)) is not None:
             reply.as_of_time.CopyFrom(as_of_time)
         return reply
 
@@ -192,9 +184,7 @@ class ExposureResult(NamedTuple):
     listed_rows: IntArray
 
 
-def find_exposure(
-    request: vulnerability_pb2.FindVulnerableNodesRequest, scan: VulnerabilityScan
-) -> ExposureResult:
+def find_exposure(request: vulnerability_pb2.FindVulnerableNodesRequest, scan: VulnerabilityScan) -> ExposureResult:
     """Computes every scanned node's exposure to the requested vulnerability or advisory. Blocks."""
     lookup = scan.look_up(request.vulnerability)
     gaps = scan.find_gaps(lookup)
@@ -203,11 +193,7 @@ def find_exposure(
     for vulnerability in lookup.matched:
         findings += (new_findings := scan.findings(vulnerability))
         if new_findings and len(messages) < MAX_VULNERABILITIES_PER_ID:
-            messages.append(
-                build_vulnerability_message(
-                    scan, vulnerability, new_findings, include_suppressed=True
-                )
-            )
+            messages.append(build_vulnerability_message(scan, vulnerability, new_findings, include_suppressed=True))
     absent_ids = sorted(set(lookup.names) - {message.id for message in messages})[
         : MAX_VULNERABILITIES_PER_ID - len(messages)
     ]
@@ -217,11 +203,7 @@ def find_exposure(
     np.maximum.at(rank_by_node_row, scan.uses.rows, rank_by_sbom_use)
     reply.counts.CopyFrom(count_nodes_by_exposure(rank_by_node_row))
     return ExposureResult(
-        reply,
-        findings,
-        rank_by_sbom_use,
-        rank_by_node_row,
-        _listed_rows(request, scan, findings, rank_by_node_row),
+        reply, findings, rank_by_sbom_use, rank_by_node_row, _listed_rows(request, scan, findings, rank_by_node_row)
     )
 
 
@@ -232,15 +214,11 @@ def _listed_rows(
     rank_by_node_row: Ranks,
 ) -> IntArray:
     """Returns the node table rows whose exposure matches the request's include and exclude options."""
-    is_listed = (
-        rank_by_node_row > RANK[artifact_pb2.EXPOSURE_SUPPRESSED]
-    ) & request.include_unknown
+    is_listed = (rank_by_node_row > RANK[artifact_pb2.EXPOSURE_SUPPRESSED]) & request.include_unknown
     for finding in findings if request.include_suppressed else ():
         if finding.suppression is not None:
             is_listed[scan.uses.rows[finding.uses]] = True
-    is_listed[
-        rank_by_node_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]
-    ] = not request.exclude_affected
+    is_listed[rank_by_node_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]] = not request.exclude_affected
     return np.flatnonzero(is_listed)
 
 
@@ -255,16 +233,11 @@ def _build_node_exposures(
         for use_index in finding.uses[is_on_page[finding.uses]].tolist():
             purls[use_index].add(purl)
     nodes = {
-        row: artifact_pb2.NodeExposure(
-            node=node_id, exposure=EXPOSURES_BY_RANK[result.by_row.item(row)]
-        )
+        row: artifact_pb2.NodeExposure(node=node_id, exposure=EXPOSURES_BY_RANK[result.by_row.item(row)])
         for row, node_id in node_ids_by_row.items()
     }
     for use_index in np.flatnonzero(is_on_page).tolist():
-        node, location = (
-            nodes[uses.rows.item(use_index)],
-            uses.locations[uses.location_codes.item(use_index)],
-        )
+        node, location = (nodes[uses.rows.item(use_index)], uses.locations[uses.location_codes.item(use_index)])
         node.domain = location.domain
         node.purls[:] = sorted(purls[use_index].union(node.purls))[:MAX_PURLS]
         node.components.add(

@@ -39,14 +39,10 @@ class Gap(NamedTuple):
 
 
 NO_FEEDS: Final = Gap(EXPOSURE_UNKNOWN_NO_FEED, "this controller has no advisory feeds")
-_INCOMPLETE_SBOM_GAP: Final = Gap(
-    EXPOSURE_UNKNOWN_NOT_COVERED, "the SBOM does not list all packages"
-)
+_INCOMPLETE_SBOM_GAP: Final = Gap(EXPOSURE_UNKNOWN_NOT_COVERED, "the SBOM does not list all packages")
 
 
-def general_gaps(
-    matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed]
-) -> Iterator[tuple[Gap, _DocumentMask]]:
+def general_gaps(matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed]) -> Iterator[tuple[Gap, _DocumentMask]]:
     """Yields each coverage gap with a mask of the SBOMs that it affects. A gap can be yielded more than once."""
     unreadable_counts = {feed.ecosystem: feed.unreadable_count for feed in feeds}
     for origin, documents in matches.origins.items():
@@ -94,9 +90,7 @@ def iter_vulnerability_gaps(
         yield gap, np.ones(matches.documents, np.bool_)
 
 
-def iter_build_gaps(
-    matches: Matches, component_ids: Iterable[int]
-) -> Iterator[tuple[Gap, list[int]]]:
+def iter_build_gaps(matches: Matches, component_ids: Iterable[int]) -> Iterator[tuple[Gap, list[int]]]:
     """Groups components from `matches.uncovered` into coverage gaps, and yields each gap with its component IDs."""
     groups = defaultdict(list)
     for id_ in component_ids:
@@ -104,9 +98,7 @@ def iter_build_gaps(
         groups[build.key.ecosystem, build.reason].append(id_)
     for (ecosystem, reason), ids in groups.items():
         labels = sorted({matches.uncovered[id_].label for id_ in ids})
-        names = ", ".join(labels[:MAX_NAMED_PACKAGES]) + (
-            ", …" if labels[MAX_NAMED_PACKAGES:] else ""
-        )
+        names = ", ".join(labels[:MAX_NAMED_PACKAGES]) + (", …" if labels[MAX_NAMED_PACKAGES:] else "")
         text = f"the {ecosystem} feed does not cover {reason}: {names}"
         yield Gap(EXPOSURE_UNKNOWN_NO_FEED, text, ecosystem), ids
 
@@ -114,9 +106,7 @@ def iter_build_gaps(
 def incomplete_sboms(matches: Matches, type_: str) -> _DocumentMask:
     """Returns a mask of the SBOMs that may omit packages of the given type."""
     # A system runs one distribution, so a complete package list for any distribution rules out the others.
-    return _sboms_without_coverage(
-        matches, DISTRIBUTION_TYPES if type_ in DISTRIBUTION_TYPES else {type_}
-    )
+    return _sboms_without_coverage(matches, DISTRIBUTION_TYPES if type_ in DISTRIBUTION_TYPES else {type_})
 
 
 def _feed_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed]) -> Gap | None:
@@ -138,10 +128,7 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
     """
     name, release, _ = origin
     covered_releases = [
-        covered_release
-        for feed in feeds
-        if feed.ecosystem == name
-        for covered_release in feed.releases
+        covered_release for feed in feeds if feed.ecosystem == name for covered_release in feed.releases
     ]
     if covered_releases and all(
         matches_release(release, covered_release) is False for covered_release in covered_releases
@@ -152,11 +139,7 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
 
 def _metadata_gap(origin: PackageOrigin) -> Gap | None:
     """Returns a coverage gap if the package metadata is insufficient for advisory matching."""
-    return (
-        Gap(EXPOSURE_UNKNOWN_NOT_COVERED, origin.unknown_reason.value)
-        if origin.unknown_reason
-        else None
-    )
+    return Gap(EXPOSURE_UNKNOWN_NOT_COVERED, origin.unknown_reason.value) if origin.unknown_reason else None
 
 
 def _sboms_without_coverage(matches: Matches, types: Iterable[str]) -> _DocumentMask:

@@ -63,8 +63,6 @@ def _compute_gauges(scan: VulnerabilityScan) -> tuple[list[GaugeValue], float]:
     start_s = time.thread_time()
     counts = count_vulnerabilities(scan.vulnerabilities())
     names = counts.DESCRIPTOR.fields_by_name
-    values: list[GaugeValue] = [
-        (catalogue.VULNERABILITIES, getattr(counts, name), name) for name in names
-    ]
+    values: list[GaugeValue] = [(catalogue.VULNERABILITIES, getattr(counts, name), name) for name in names]
     values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, scan.count_unknown_nodes()))
     return values, time.thread_time() - start_s

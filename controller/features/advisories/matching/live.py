@@ -20,12 +20,7 @@ from controller.features.advisories.matching.matcher import Matcher
 from controller.features.advisories.matching.matches import Matches
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.scan import MatchStores, VulnerabilityScan
-from controller.features.advisories.matching.uses import (
-    SbomLocation,
-    SbomUses,
-    build_node_uses,
-    release_uses,
-)
+from controller.features.advisories.matching.uses import SbomLocation, SbomUses, build_node_uses, release_uses
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.advisories.vex.products import Product, release_product
 from controller.features.supply.artifacts import ArtifactMethods
@@ -53,9 +48,7 @@ _PASS: Final = "matching"  # noqa: S105 no password
 class LiveMatches:
     """Matches advisories against SBOMs and caches the result. Start `run` as a background task before use."""
 
-    def __init__(
-        self, replica: Replica, sboms: LiveSboms, feeds: LiveFeeds, vex: LiveSuppressions
-    ) -> None:
+    def __init__(self, replica: Replica, sboms: LiveSboms, feeds: LiveFeeds, vex: LiveSuppressions) -> None:
         self._replica = replica
         self._sboms = sboms
         self._feeds = feeds
@@ -110,20 +103,13 @@ class LiveMatches:
             for installed_component in components:
                 running_component = self._sboms.resolve_component(domain, installed_component)
                 _, artifact, version, sbom = running_component.release
-                names = (
-                    installed_component.component,
-                    artifact,
-                    version,
-                    sbom.digest if sbom else "",
-                )
+                names = (installed_component.component, artifact, version, sbom.digest if sbom else "")
                 yield (
                     running_component.number,
                     SbomLocation(domain, product(artifact, installed_component.digest), *names),
                 )
 
-        uses = await build_node_uses(
-            self._replica.nodes.columns, self._sboms.nodes, rows, resolve_releases
-        )
+        uses = await build_node_uses(self._replica.nodes.columns, self._sboms.nodes, rows, resolve_releases)
         return await self._create_scan(uses, NODES_WAIT_S)
 
     async def scan_release(
@@ -139,9 +125,7 @@ class LiveMatches:
             spec: The artifact's spec.
             declared_in: The domain that owns the SBOMs. Defaults to the domain in the artifact's name.
         """
-        contents = await self._index_release(
-            domain, artifact, spec, declared_in or artifact.split("/")[1]
-        )
+        contents = await self._index_release(domain, artifact, spec, declared_in or artifact.split("/")[1])
         return await self._create_scan(release_uses(contents), RELEASE_WAIT_S)
 
     async def scan_artifacts(self, domains: Iterable[str]) -> VulnerabilityScan:
@@ -164,13 +148,9 @@ class LiveMatches:
             sbom = select_sbom(spec, content)
             document = NOT_READ if sbom.digest else NO_SBOM
             if sbom.digest and self._feeds.current:
-                document = await self._sboms.release_number(
-                    DeclaredSbom.from_reference(owner, sbom)
-                )
+                document = await self._sboms.release_number(DeclaredSbom.from_reference(owner, sbom))
             product = release_product(spec, installed_digest(content))
-            location = SbomLocation(
-                domain, product, spec.component, artifact, spec.version, sbom.digest
-            )
+            location = SbomLocation(domain, product, spec.component, artifact, spec.version, sbom.digest)
             contents.append((document, location))
         return contents
 
@@ -194,9 +174,7 @@ class LiveMatches:
             remaining_s = self._due_since_s + wait_s - time.monotonic()
             with suppress(TimeoutError):
                 async with asyncio.timeout(remaining_s), self._pass_finished:
-                    await self._pass_finished.wait_for(
-                        lambda: self._matched_revision >= target_revision
-                    )
+                    await self._pass_finished.wait_for(lambda: self._matched_revision >= target_revision)
         suppressions = await self._vex.current()
         # Recompute staleness, because a feed can become stale without changing.
         is_latest = self._matched_revision == self._input_revision

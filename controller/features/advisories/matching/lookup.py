@@ -37,33 +37,21 @@ def look_up(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
         if not feeds.corruption:
             raise
     vulnerabilities = matches.vulnerabilities.values()
-    matched = sorted(
-        candidate for candidate in vulnerabilities if id_.lower() in map(str.lower, candidate.ids)
-    )
-    return AdvisoryLookup(
-        [vulnerability.id for vulnerability in matched], matched=matched, is_matched=False
-    )
+    matched = sorted(candidate for candidate in vulnerabilities if id_.lower() in map(str.lower, candidate.ids))
+    return AdvisoryLookup([vulnerability.id for vulnerability in matched], matched=matched, is_matched=False)
 
 
 def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
     """Resolves an ID and its aliases to advisories and matched vulnerabilities, using the feed store."""
     direct_hits, lowercase_id = list(feeds.find_by_any_id([id_])), id_.lower()
-    case_variants = {
-        alias for advisory in direct_hits for alias in advisory.ids if alias.lower() == lowercase_id
-    }
+    case_variants = {alias for advisory in direct_hits for alias in advisory.ids if alias.lower() == lowercase_id}
     names = case_variants
     if case_variants and not lowercase_id.startswith("cve-"):
         equivalent_advisories = [
-            advisory
-            for advisory in direct_hits
-            if not case_variants.isdisjoint((advisory.id, *advisory.aliases))
+            advisory for advisory in direct_hits if not case_variants.isdisjoint((advisory.id, *advisory.aliases))
         ]
         names = {
-            *(
-                name
-                for group in vulnerability_names(equivalent_advisories).values()
-                for name in group
-            ),
+            *(name for group in vulnerability_names(equivalent_advisories).values() for name in group),
             *(
                 vulnerability.id
                 for vulnerability in matches.vulnerabilities.values()
@@ -71,11 +59,7 @@ def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryL
             ),
         } or case_variants
     ids = names | case_variants
-    advisories = [
-        advisory
-        for advisory in feeds.find_by_any_id(sorted(ids))
-        if not ids.isdisjoint(advisory.ids)
-    ]
+    advisories = [advisory for advisory in feeds.find_by_any_id(sorted(ids)) if not ids.isdisjoint(advisory.ids)]
     active_advisories = [advisory for advisory in advisories if not advisory.is_withdrawn]
     return AdvisoryLookup(
         sorted(names),

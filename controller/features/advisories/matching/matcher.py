@@ -139,12 +139,8 @@ class Matcher:
             self._matches = dataclasses.replace(
                 previous_matches,
                 documents=document_count,
-                origins=self._extend_masks(
-                    previous_matches.origins, self._by_origin, document_count
-                ),
-                covering=self._extend_masks(
-                    previous_matches.covering, self._coverage_markers, document_count
-                ),
+                origins=self._extend_masks(previous_matches.origins, self._by_origin, document_count),
+                covering=self._extend_masks(previous_matches.covering, self._coverage_markers, document_count),
             )
         return self._matches
 
@@ -155,9 +151,7 @@ class Matcher:
             del self._packages[key].evaluated[advisory_id]
             self._touched_ids[key].add(advisory_id)
 
-    def _evaluate(
-        self, advisory: Advisory, key: PackageKey, components: Mapping[int, SbomComponent]
-    ) -> None:
+    def _evaluate(self, advisory: Advisory, key: PackageKey, components: Mapping[int, SbomComponent]) -> None:
         """Evaluates an advisory against versions of one package, and caches the verdicts."""
         if advisory.is_withdrawn:
             return
@@ -180,10 +174,7 @@ class Matcher:
             package.evaluated[advisory_id] = _AdvisoryResult(
                 advisory._replace(entries={}), verdicts, stream_components, releases
             )
-            self._advisory_packages[advisory_id] = (
-                *self._advisory_packages.get(advisory_id, ()),
-                key,
-            )
+            self._advisory_packages[advisory_id] = (*self._advisory_packages.get(advisory_id, ()), key)
             self._modified_ms.setdefault(advisory_id, advisory.modified_ms)
             self._touched_ids[key].add(advisory_id)
         elif verdicts or stream_components:
@@ -208,9 +199,7 @@ class Matcher:
                 build = identify_build(component)
                 origin = _package_origin(component, build)
                 is_within_limit = origin in self._by_origin or len(self._by_origin) < MAX_ORIGINS
-                is_tracked = (
-                    is_within_limit or (origin.ecosystem, origin.release) in known_releases()
-                )
+                is_tracked = is_within_limit or (origin.ecosystem, origin.release) in known_releases()
                 self._by_origin[origin if is_tracked else OTHER_ORIGINS].append(id_)
                 if build is not None:
                     added_by_package[build.key][id_] = component
@@ -223,9 +212,7 @@ class Matcher:
         self._evaluate_added(added_by_package)
         self._last_component = max(components)
         old_unidentified = self._matches.unidentified
-        merged_unidentified = {
-            name: (*old_unidentified.get(name, ()), *ids) for name, ids in unidentified.items()
-        }
+        merged_unidentified = {name: (*old_unidentified.get(name, ()), *ids) for name, ids in unidentified.items()}
         self._matches = dataclasses.replace(
             self._matches,
             components={**self._matches.components, **components},
@@ -259,9 +246,7 @@ class Matcher:
             for minor in ("", *_MINOR_SUFFIXES)
         }
 
-    def _evaluate_added(
-        self, added_by_package: Mapping[PackageKey, Mapping[int, SbomComponent]]
-    ) -> None:
+    def _evaluate_added(self, added_by_package: Mapping[PackageKey, Mapping[int, SbomComponent]]) -> None:
         by_ecosystem = defaultdict(list)
         for key, components in added_by_package.items():
             self._packages.setdefault(key, _Package()).components.update(components)
@@ -297,9 +282,7 @@ class Matcher:
                 if not self._sources[name]:
                     del self._sources[name]
         self._matches = dataclasses.replace(
-            self._matches,
-            vulnerabilities=vulnerabilities,
-            modified_ms=self._modified_ms.copy(),
+            self._matches, vulnerabilities=vulnerabilities, modified_ms=self._modified_ms.copy()
         )
 
     def _build_vulnerability(self, name: str) -> MatchedVulnerability | None:
@@ -308,9 +291,7 @@ class Matcher:
         ids, summaries = set[str](), []
         sources = sorted(self._sources[name])
         all_stream_components = {
-            component
-            for id_, key in sources
-            for component in self._packages[key].evaluated[id_].stream_components
+            component for id_, key in sources for component in self._packages[key].evaluated[id_].stream_components
         }
         for id_, key in sources:
             package = self._packages[key]
@@ -332,9 +313,7 @@ class Matcher:
             verdicts = new_verdicts
         if not verdicts:
             return None
-        return rate_vulnerability(
-            (name, *sorted(ids - {name})), min(summaries)[-1], verdicts, verdicts.values()
-        )
+        return rate_vulnerability((name, *sorted(ids - {name})), min(summaries)[-1], verdicts, verdicts.values())
 
     def _extend_masks(
         self, masks: Mapping[_K, BoolMask], components: Mapping[_K, Sequence[int]], documents: int
@@ -343,17 +322,12 @@ class Matcher:
         first_new_document = self._matches.documents
         empty_mask = np.zeros(first_new_document, np.bool_)
         return {
-            key: np.append(
-                masks.get(key, empty_mask),
-                documents_with(self._sboms, ids, first_new_document, documents),
-            )
+            key: np.append(masks.get(key, empty_mask), documents_with(self._sboms, ids, first_new_document, documents))
             for key, ids in components.items()
         }
 
 
-def _defer_to_own_stream(
-    verdicts: Mapping[int, MatchVerdict], components: Set[int]
-) -> dict[int, MatchVerdict]:
+def _defer_to_own_stream(verdicts: Mapping[int, MatchVerdict], components: Set[int]) -> dict[int, MatchVerdict]:
     """Weakens an advisory's verdicts on `components`, whose update stream is covered by a different advisory.
 
     Some distributions publish separate advisories per stream. The main stream's advisory omits fixes backported to
@@ -363,9 +337,7 @@ def _defer_to_own_stream(
     for component in verdicts.keys() & components:
         verdict = result.pop(component)
         if verdict.unknown_reason not in (UnknownReason.NO_FIPS_ENTRY, UnknownReason.OTHER_MODULE):
-            result[component] = MatchVerdict(
-                MatchStatus.UNKNOWN, "", verdict.severity, UnknownReason.OTHER_STREAM
-            )
+            result[component] = MatchVerdict(MatchStatus.UNKNOWN, "", verdict.severity, UnknownReason.OTHER_STREAM)
     return result
 
 
@@ -375,12 +347,8 @@ def _package_origin(component: SbomComponent, build: Build | None) -> PackageOri
     package = component.package
     if package.type in DISTRIBUTION_TYPES:
         return PackageOrigin(f"pkg:{package.type}/{package.namespace}".rstrip("/"), "", None)
-    return PackageOrigin(
-        "", "", UnknownReason.NO_ECOSYSTEM if package.type else UnknownReason.NO_PURL
-    )
+    return PackageOrigin("", "", UnknownReason.NO_ECOSYSTEM if package.type else UnknownReason.NO_PURL)
 
 
 def _batches(texts: Sequence[str]) -> Iterator[Sequence[str]]:
-    return (
-        texts[start : start + READ_BATCH_SIZE] for start in range(0, len(texts), READ_BATCH_SIZE)
-    )
+    return (texts[start : start + READ_BATCH_SIZE] for start in range(0, len(texts), READ_BATCH_SIZE))

@@ -61,12 +61,8 @@ def rate_vulnerability(
         unsuppressed_verdicts: The verdicts to which no suppression applies.
     """
     distinct_verdicts = set(unsuppressed_verdicts)
-    status = max(
-        [verdict.status for verdict in distinct_verdicts], default=MatchStatus.NOT_AFFECTED
-    )
-    worst_verdicts = [
-        verdict for verdict in distinct_verdicts if verdict.status is status
-    ] or verdicts.values()
+    status = max([verdict.status for verdict in distinct_verdicts], default=MatchStatus.NOT_AFFECTED)
+    worst_verdicts = [verdict for verdict in distinct_verdicts if verdict.status is status] or verdicts.values()
     severity = min([verdict.severity for verdict in worst_verdicts], key=_severity_sort_key)
     level, score = _severity_sort_key(severity)
     sort_key = f"{MatchStatus.AFFECTED - status}{level}{score:03}{ids[0]}"

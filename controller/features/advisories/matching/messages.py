@@ -8,11 +8,7 @@ from typing import Final
 
 from controller.features.advisories.matching.lookup import AdvisoryLookup
 from controller.features.advisories.matching.matches import MatchedVulnerability, rate_vulnerability
-from controller.features.advisories.matching.scan import (
-    GapMasks,
-    VulnerabilityFinding,
-    VulnerabilityScan,
-)
+from controller.features.advisories.matching.scan import GapMasks, VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.exposure import RANK
@@ -26,14 +22,11 @@ MAX_GAPS: Final = 64
 
 #: Maps severity levels to API enum values.
 SEVERITIES: Final[dict[SeverityLevel, supply_chain_pb2.VulnerabilitySeverity]] = {
-    level: getattr(supply_chain_pb2, f"VULNERABILITY_SEVERITY_{level.name}")
-    for level in SeverityLevel
+    level: getattr(supply_chain_pb2, f"VULNERABILITY_SEVERITY_{level.name}") for level in SeverityLevel
 }
 
 
-def count_vulnerabilities(
-    vulnerabilities: Iterable[MatchedVulnerability],
-) -> vulnerability_pb2.VulnerabilityCounts:
+def count_vulnerabilities(vulnerabilities: Iterable[MatchedVulnerability]) -> vulnerability_pb2.VulnerabilityCounts:
     """Counts vulnerabilities by severity. Undecided and suppressed vulnerabilities are counted separately."""
     counts = Counter[str]()
     counts_by_rating = Counter(
@@ -47,9 +40,7 @@ def count_vulnerabilities(
     return vulnerability_pb2.VulnerabilityCounts(**counts)
 
 
-def coverage_message(
-    scan: VulnerabilityScan, gaps: GapMasks | None = None
-) -> vulnerability_pb2.AdvisoryCoverage:
+def coverage_message(scan: VulnerabilityScan, gaps: GapMasks | None = None) -> vulnerability_pb2.AdvisoryCoverage:
     """Describes the feeds that a scan used, and `gaps`, which defaults to all of its coverage gaps."""
     return vulnerability_pb2.AdvisoryCoverage(
         feeds=scan.feeds,
@@ -82,23 +73,14 @@ def build_vulnerability_message(
         vulnerability.ids, "", verdicts, (finding.verdict for finding in unsuppressed_findings)
     ).severity
     message = _base_message(vulnerability.ids, vulnerability.summary, severity)
-    message.exposure = max(
-        (finding.exposure for finding in findings), key=lambda exposure: int(RANK[exposure])
-    )
-    message.affected_nodes = scan.count_nodes(
-        finding for finding in unsuppressed_findings if finding.is_affected
-    )
+    message.exposure = max((finding.exposure for finding in findings), key=lambda exposure: int(RANK[exposure]))
+    message.affected_nodes = scan.count_nodes(finding for finding in unsuppressed_findings if finding.is_affected)
     unsuppressed_nodes = scan.count_nodes(unsuppressed_findings)
     message.unknown_nodes = unsuppressed_nodes - message.affected_nodes
     message.suppressed_nodes = scan.count_nodes(findings) - unsuppressed_nodes
     sorted_findings = sorted(
         findings if include_suppressed else unsuppressed_findings,
-        key=lambda finding: (
-            -RANK[finding.exposure],
-            -len(finding.uses),
-            finding.package,
-            finding.artifact,
-        ),
+        key=lambda finding: (-RANK[finding.exposure], -len(finding.uses), finding.package, finding.artifact),
     )
     message.finding_count = len(sorted_findings)
     for finding in sorted_findings[:MAX_FINDINGS]:
@@ -125,10 +107,7 @@ def message_without_findings(lookup: AdvisoryLookup, name: str) -> vulnerability
     )
     aliases = {id_ for advisory in advisories for id_ in (advisory.id, *advisory.aliases)} - {name}
     entries = (
-        entry
-        for advisory in advisories
-        for package_entries in advisory.entries.values()
-        for entry in package_entries
+        entry for advisory in advisories for package_entries in advisory.entries.values() for entry in package_entries
     )
     return _base_message(
         (name, *sorted(aliases)),
@@ -137,9 +116,7 @@ def message_without_findings(lookup: AdvisoryLookup, name: str) -> vulnerability
     )
 
 
-def _base_message(
-    ids: Sequence[str], summary: str, severity: SeverityRating
-) -> vulnerability_pb2.Vulnerability:
+def _base_message(ids: Sequence[str], summary: str, severity: SeverityRating) -> vulnerability_pb2.Vulnerability:
     return vulnerability_pb2.Vulnerability(
         id=ids[0],
         aliases=ids[1:][:MAX_ALIASES],

@@ -20,9 +20,7 @@ def documents_with(store: SbomStore, components: Sequence[int], first: int, end:
     for rows in store.postings(components, segments):
         postings_by_segment = defaultdict(list)
         for _, segment, members in rows:
-            postings_by_segment[segment - segments.start, len(members) == BITMAP_BYTES].append(
-                members
-            )
+            postings_by_segment[segment - segments.start, len(members) == BITMAP_BYTES].append(members)
         for (segment, is_bitmap), encoded_postings in postings_by_segment.items():
             if is_bitmap:
                 union = np.bitwise_or.reduce(_decode_bitmaps(encoded_postings))
@@ -41,15 +39,9 @@ def components_in(store: SbomStore, components: Iterable[int], documents: IntArr
     # Most components are found in the first segment, and are not read again.
     for segment in np.flatnonzero(document_mask.any(axis=1)).tolist():
         bits = document_mask[segment]
-        for rows in store.postings(
-            sorted(candidate_ids - present_ids), range(segment, segment + 1)
-        ):
-            if bitmaps := {
-                id_: members for id_, _, members in rows if len(members) == BITMAP_BYTES
-            }:
-                intersections = _decode_bitmaps(bitmaps.values()) & np.packbits(
-                    bits, bitorder="little"
-                )
+        for rows in store.postings(sorted(candidate_ids - present_ids), range(segment, segment + 1)):
+            if bitmaps := {id_: members for id_, _, members in rows if len(members) == BITMAP_BYTES}:
+                intersections = _decode_bitmaps(bitmaps.values()) & np.packbits(bits, bitorder="little")
                 present_ids.update(np.array(list(bitmaps))[intersections.any(axis=1)].tolist())
             if lists := {id_: members for id_, _, members in rows if len(members) != BITMAP_BYTES}:
                 starts = np.cumsum([0, *map(len, lists.values())])[:-1] // 2

@@ -25,11 +25,7 @@ from controller.features.advisories.matching.gaps import (
     iter_vulnerability_gaps,
 )
 from controller.features.advisories.matching.lookup import AdvisoryLookup, look_up
-from controller.features.advisories.matching.matches import (
-    MatchedVulnerability,
-    Matches,
-    rate_vulnerability,
-)
+from controller.features.advisories.matching.matches import MatchedVulnerability, Matches, rate_vulnerability
 from controller.features.advisories.matching.postings import IntArray, components_in, documents_with
 from controller.features.advisories.matching.uses import SbomUses, concatenate_ranges
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
@@ -53,23 +49,16 @@ from souverix.v1 import advisory_feed_pb2, artifact_pb2, vex_pb2, vulnerability_
 
 _WITHOUT_DOCUMENT: Final = {
     NO_SBOM: Gap(artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM, "no SBOM"),
-    NOT_READ: Gap(
-        artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been received or indexed yet"
-    ),
+    NOT_READ: Gap(artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been received or indexed yet"),
     INVALID: Gap(artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM, "the SBOM is invalid"),
-    NOT_MEASURED: Gap(
-        artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED, "a component has not been measured"
-    ),
+    NOT_MEASURED: Gap(artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED, "a component has not been measured"),
 }
 _NOT_MATCHED: Final = Gap(
     artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been matched against advisories yet"
 )
-_UNKNOWN_ID: Final = Gap(
-    artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, "the ID is not in any feed on this controller"
-)
+_UNKNOWN_ID: Final = Gap(artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, "the ID is not in any feed on this controller")
 _SAME_NAME: Final = Gap(
-    artifact_pb2.EXPOSURE_UNKNOWN_VERSION,
-    "an unidentified component has the same name as the vulnerable package",
+    artifact_pb2.EXPOSURE_UNKNOWN_VERSION, "an unidentified component has the same name as the vulnerable package"
 )
 
 #: Maps each coverage gap to a mask of the (node, SBOM) pairs that it affects.
@@ -160,18 +149,12 @@ class VulnerabilityScan:
             if not may_be_suppressed and present_ids.issuperset(matched.verdicts):
                 results.append(matched)
                 continue
-            verdicts = {
-                id_: verdict for id_, verdict in matched.verdicts.items() if id_ in present_ids
-            }
+            verdicts = {id_: verdict for id_, verdict in matched.verdicts.items() if id_ in present_ids}
             unsuppressed_verdicts: Iterable[MatchVerdict] = verdicts.values()
             if may_be_suppressed:
                 findings = self.findings(matched._replace(verdicts=verdicts))
-                unsuppressed_verdicts = [
-                    finding.verdict for finding in findings if finding.suppression is None
-                ]
-            results.append(
-                rate_vulnerability(matched.ids, matched.summary, verdicts, unsuppressed_verdicts)
-            )
+                unsuppressed_verdicts = [finding.verdict for finding in findings if finding.suppression is None]
+            results.append(rate_vulnerability(matched.ids, matched.summary, verdicts, unsuppressed_verdicts))
         return sorted(results, key=lambda vulnerability: vulnerability.order)
 
     def findings(self, vulnerability: MatchedVulnerability) -> list[VulnerabilityFinding]:
@@ -184,26 +167,20 @@ class VulnerabilityScan:
             # Many domains run the same release, and a document can have hundreds of statements per vulnerability.
             cache: dict[object, vex_pb2.Suppression | None] = {}
             for code in np.flatnonzero(np.bincount(codes)).tolist():
-                domain, product, component, artifact, version, sbom_digest = self.uses.locations[
-                    code
-                ]
+                domain, product, component, artifact, version, sbom_digest = self.uses.locations[code]
                 suppression = None
                 if may_be_suppressed:
                     sources = self.suppressions.list_sources(domain, vulnerability.ids)
                     if (inputs := (sources, product, sbom_digest)) not in cache:
                         dependents = self._load_dependents(sbom_digest)
-                        cache[inputs] = self.suppressions.find(
-                            domain, vulnerability.ids, package, product, dependents
-                        )
+                        cache[inputs] = self.suppressions.find(domain, vulnerability.ids, package, product, dependents)
                     suppression = cache[inputs]
                 key = (component, artifact, version, suppression.source if suppression else "")
                 groups[key].append(code)
                 suppressions[key] = suppression
             for key, group_codes in groups.items():
                 group_uses = uses if len(groups) == 1 else uses[np.isin(codes, group_codes)]
-                findings.append(
-                    VulnerabilityFinding(*key[:3], package, verdict, suppressions[key], group_uses)
-                )
+                findings.append(VulnerabilityFinding(*key[:3], package, verdict, suppressions[key], group_uses))
         return findings
 
     def matches_any_statement(self, statements: Suppressions, domain: str) -> bool:
@@ -216,9 +193,7 @@ class VulnerabilityScan:
                 codes = np.unique(self.uses.location_codes[self._uses_with([component_id])])
                 locations = (self.uses.locations[code] for code in codes.tolist())
                 for product, digest in {(entry.product, entry.sbom_digest) for entry in locations}:
-                    if statements.find_statement(
-                        domain, ids, package, product, self._load_dependents(digest)
-                    ):
+                    if statements.find_statement(domain, ids, package, product, self._load_dependents(digest)):
                         return True
         return False
 
@@ -231,10 +206,7 @@ class VulnerabilityScan:
         location_by_row = np.full(self._row_count, -1)
         for finding in findings if self.uses.nodes else ():
             location_by_row[self.uses.rows[finding.uses]] = self.uses.location_codes[finding.uses]
-        location_counts, counts = (
-            np.bincount(location_by_row[location_by_row >= 0]),
-            defaultdict[str, int](int),
-        )
+        location_counts, counts = (np.bincount(location_by_row[location_by_row >= 0]), defaultdict[str, int](int))
         for code in np.flatnonzero(location_counts).tolist():
             counts[self.uses.locations[code].domain] += location_counts.item(code)
         return dict(counts)
@@ -259,17 +231,13 @@ class VulnerabilityScan:
     def locations_with_pending_sbom(self) -> set[tuple[str, str]]:
         """Returns the (domain, component) pairs whose SBOM has not been indexed or matched yet."""
         documents = self.uses.documents
-        return self._distinct_locations(
-            (documents == NOT_READ) | (documents >= self.matches.documents)
-        )
+        return self._distinct_locations((documents == NOT_READ) | (documents >= self.matches.documents))
 
     def locations_without_feed(self) -> set[tuple[str, str]]:
         """Returns the (domain, component) pairs that use a supported ecosystem without a complete feed."""
         complete_feeds = {feed.ecosystem for feed in self.feeds if feed.HasField("content_time")}
         missing_ecosystems = ECOSYSTEMS.keys() - complete_feeds
-        uncovered_uses = (
-            uses for gap, uses in self._gaps.items() if gap.ecosystem in missing_ecosystems
-        )
+        uncovered_uses = (uses for gap, uses in self._gaps.items() if gap.ecosystem in missing_ecosystems)
         return {location for uses in uncovered_uses for location in self._distinct_locations(uses)}
 
     def inconclusive_uses(self, package: Package) -> IntArray:
@@ -292,9 +260,7 @@ class VulnerabilityScan:
     def exposure(self, vulnerability_id: str) -> artifact_pb2.Exposure:
         """Returns the worst exposure to a vulnerability in this scan."""
         lookup = self.look_up(vulnerability_id)
-        findings = (
-            finding for vulnerability in lookup.matched for finding in self.findings(vulnerability)
-        )
+        findings = (finding for vulnerability in lookup.matched for finding in self.findings(vulnerability))
         return EXPOSURES_BY_RANK[self.ranks(self.find_gaps(lookup), findings).max(initial=0)]
 
     def find_gaps(self, lookup: AdvisoryLookup) -> GapMasks:
@@ -308,9 +274,7 @@ class VulnerabilityScan:
         )
         if not lookup.is_matched:
             gaps[_NOT_MATCHED] = all_uses
-        names = {
-            variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])
-        }
+        names = {variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])}
         same_name_ids = [id_ for name in names for id_ in self.matches.unidentified.get(name, ())]
         if same_name_ids and (uses := self._mask_uses_with(same_name_ids)).any():
             gaps[_SAME_NAME] = uses
@@ -360,9 +324,7 @@ class VulnerabilityScan:
             return {NO_FEEDS: np.ones(len(self.uses.rows), np.bool_)}
         return self._collect_gaps(general_gaps(self.matches, self.feeds), self.matches.uncovered)
 
-    def _collect_gaps(
-        self, sbom_gaps: Iterable[tuple[Gap, BoolMask]], uncovered_ids: Iterable[int]
-    ) -> GapMasks:
+    def _collect_gaps(self, sbom_gaps: Iterable[tuple[Gap, BoolMask]], uncovered_ids: Iterable[int]) -> GapMasks:
         """Combines the gaps of whole SBOMs and of uncovered builds, omitting those that are outside this scan."""
         gaps: GapMasks = {}
         for gap, uses in self._map_gaps_to_uses(sbom_gaps):
@@ -381,9 +343,7 @@ class VulnerabilityScan:
         mask[self._uses_with(components)] = True
         return mask
 
-    def _map_gaps_to_uses(
-        self, gaps: Iterable[tuple[Gap, BoolMask]]
-    ) -> Iterator[tuple[Gap, BoolMask]]:
+    def _map_gaps_to_uses(self, gaps: Iterable[tuple[Gap, BoolMask]]) -> Iterator[tuple[Gap, BoolMask]]:
         """Converts coverage gap masks over SBOMs into masks over (node, SBOM) pairs, adding gaps for
         unmatched SBOMs.
         """
@@ -391,9 +351,7 @@ class VulnerabilityScan:
         for value, gap in _WITHOUT_DOCUMENT.items():
             yield gap, documents == value
         yield _NOT_MATCHED, documents >= count
-        clipped_documents = documents.clip(
-            -1, count
-        )  # Both -1 and `count` index the appended False.
+        clipped_documents = documents.clip(-1, count)  # Both -1 and `count` index the appended False.
         for gap, document_mask in gaps:
             yield gap, np.append(document_mask, False)[clipped_documents]
 

@@ -57,9 +57,7 @@ async def build_node_uses(
     columns: NodeColumns,
     documents: NodeDocuments,
     rows: IntArray,
-    resolve_releases: Callable[
-        [str, tuple[InstalledComponent, ...]], Iterable[tuple[int, SbomLocation]]
-    ],
+    resolve_releases: Callable[[str, tuple[InstalledComponent, ...]], Iterable[tuple[int, SbomLocation]]],
 ) -> SbomUses:
     """Builds the table of SBOM uses for a set of nodes, as of the time of the call.
 
@@ -70,9 +68,7 @@ async def build_node_uses(
         resolve_releases: Returns (document number, location) for each installed component. Called once per distinct
             combination of domain and components.
     """
-    domains, installed_values = (
-        list(columns.values[name].values) for name in ("domain", "installed")
-    )
+    domains, installed_values = (list(columns.values[name].values) for name in ("domain", "installed"))
     domain_codes = columns.column("domain", rows).astype(np.int64)
     keys = columns.column("installed", rows).astype(np.int64) * len(domains) + domain_codes
     hosts, oldest_ms = documents.hosts(rows)
@@ -82,23 +78,14 @@ async def build_node_uses(
     members, starts = [], [0]
     for key in groups.tolist():
         installed_code, domain_code = divmod(key, len(domains))
-        for document, location in resolve_releases(
-            domains[domain_code], installed_values[installed_code]
-        ):
-            members.append(
-                (
-                    document,
-                    len(locations) + location_codes.setdefault(location, len(location_codes)),
-                )
-            )
+        for document, location in resolve_releases(domains[domain_code], installed_values[installed_code]):
+            members.append((document, len(locations) + location_codes.setdefault(location, len(location_codes))))
         starts.append(len(members))
         if len(starts) % GROUPS_PER_SLICE == 0:
             await asyncio.sleep(0)
 
     def build_table() -> SbomUses:
-        releases = np.array(members, np.int64).reshape(-1, 2)[
-            concatenate_ranges(np.array(starts), group_by_node)
-        ]
+        releases = np.array(members, np.int64).reshape(-1, 2)[concatenate_ranges(np.array(starts), group_by_node)]
         return SbomUses(
             np.append(hosts, releases[:, 0]),
             np.append(rows, rows.repeat(np.diff(starts)[group_by_node])),

@@ -21,9 +21,7 @@ TIMEOUT_S: Final = 5.0
 class VexMatcher:
     """Matches VEX documents against the findings of the nodes and artifacts in their domains' subtrees."""
 
-    def __init__(
-        self, state: FederationState, matches: LiveMatches, suppressions: LiveSuppressions
-    ) -> None:
+    def __init__(self, state: FederationState, matches: LiveMatches, suppressions: LiveSuppressions) -> None:
         self._state = state
         self._matches = matches
         self._suppressions = suppressions

@@ -25,9 +25,7 @@ _KERNEL_SOURCE: Final = "linux"
 _RPM_KERNEL: Final = "kernel"
 
 #: The words that each distribution uses in package revisions. Any other word, such as "rpt" or "ppa", names a vendor.
-_DEBIAN_WORDS: Final = frozenset(
-    {"cross", "deb", "debian", "dfsg", "exp", "nmu", "really", "repack"}
-)
+_DEBIAN_WORDS: Final = frozenset({"cross", "deb", "debian", "dfsg", "exp", "nmu", "really", "repack"})
 _REVISION_WORDS: Final = {
     "Debian": _DEBIAN_WORDS,
     "Ubuntu": _DEBIAN_WORDS | {"build", "esm", "fakesync", "fips", "maysync", "ubuntu", "willsync"},

@@ -42,9 +42,7 @@ ECOSYSTEMS: Final = {
     "crates.io": Ecosystem("cargo"),
     "npm": Ecosystem("npm"),
 }
-_NAMES: Final = {
-    (ecosystem.type, ecosystem.distribution): name for name, ecosystem in ECOSYSTEMS.items()
-}
+_NAMES: Final = {(ecosystem.type, ecosystem.distribution): name for name, ecosystem in ECOSYSTEMS.items()}
 
 #: The number of parsed ecosystem strings to cache. A feed's records repeat the same few strings.
 STREAM_CACHE_SIZE: Final = 1024

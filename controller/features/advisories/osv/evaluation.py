@@ -16,16 +16,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from controller.features.advisories.osv.builds import Build, find_uncovered_build, identify_build
-from controller.features.advisories.osv.ecosystems import (
-    ECOSYSTEMS,
-    FIPS_MARKER,
-    package_ecosystem,
-)
-from controller.features.advisories.osv.ranges import (
-    Interval,
-    find_affected_intervals,
-    get_version_key,
-)
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, FIPS_MARKER, package_ecosystem
+from controller.features.advisories.osv.ranges import Interval, find_affected_intervals, get_version_key
 from controller.features.advisories.osv.records import Advisory, AffectedEntry
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.supply.sboms.component import SbomComponent
@@ -90,16 +82,13 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
         # A suffix can mislead: Debian 12 ships designate 1:15.0.2-0+deb11u1.
         entries = advisory.entries.get(build.key, ())
         if any(
-            entry.stream.release == component.distro_release and build.version in entry.versions
-            for entry in entries
+            entry.stream.release == component.distro_release and build.version in entry.versions for entry in entries
         ):
             build = build._replace(release=component.distro_release)
     verdict = _evaluate_build(advisory, build)
     if verdict.fixed_version and component.pending_version:
         pending = component._replace(
-            version=component.pending_version,
-            source_version=component.pending_version,
-            pending_version="",
+            version=component.pending_version, source_version=component.pending_version, pending_version=""
         )
         if evaluate(advisory, pending) == NOT_AFFECTED and not find_uncovered_build(pending):
             return verdict._replace(is_fix_installed=True)
@@ -110,10 +99,7 @@ def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
     """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS or nodejs:20."""
     build = identify_build(component)
     return build is not None and any(
-        (
-            entry.stream.owns_build(build.key.name, build.version)
-            or _is_in_named_module(build.version, entry)
-        )
+        (entry.stream.owns_build(build.key.name, build.version) or _is_in_named_module(build.version, entry))
         and matches_release(build.release, entry.stream.release)
         for entry in advisory.entries.get(build.key, ())
     )
@@ -147,9 +133,7 @@ def _evaluate_build(advisory: Advisory, build: Build) -> MatchVerdict:
     return worst_verdict._replace(fixed_version=_lowest_fix(entries, scheme, build, verdicts))
 
 
-def _evaluate_entries(
-    entries: Sequence[AffectedEntry], scheme: str, build: Build
-) -> list[MatchVerdict]:
+def _evaluate_entries(entries: Sequence[AffectedEntry], scheme: str, build: Build) -> list[MatchVerdict]:
     """Returns a verdict for each entry that affects or may affect the build."""
     (ecosystem, name), version, release = build
     is_fips = ecosystem == "Ubuntu" and FIPS_MARKER in version.lower()
@@ -168,9 +152,7 @@ def _evaluate_entries(
     return verdicts
 
 
-def _select_stream_entries(
-    entries: Sequence[AffectedEntry], name: str, version: str
-) -> list[AffectedEntry]:
+def _select_stream_entries(entries: Sequence[AffectedEntry], name: str, version: str) -> list[AffectedEntry]:
     """Returns the entries for a build's own update stream, or else the entries for the main stream.
 
     An update stream takes precedence, because its backported fixes have lower version numbers.
@@ -191,9 +173,7 @@ def _is_for_other_builds(entry: AffectedEntry, version: str) -> bool:
     return all(kind != "fixed" for range_ in entry.ranges for kind, _ in range_.events)
 
 
-def _find_interval(
-    entry: AffectedEntry, scheme: str, version: str
-) -> Interval | UnknownReason | None:
+def _find_interval(entry: AffectedEntry, scheme: str, version: str) -> Interval | UnknownReason | None:
     """Returns the affected interval that contains `version`, an `UnknownReason`, or None if it is not affected."""
     key = get_version_key(scheme, version)
     reason = None if entry.ranges or entry.versions else UnknownReason.BAD_RANGE
@@ -217,9 +197,7 @@ def _is_listed(versions: Sequence[str], scheme: str, version: str) -> bool:
     return key is not None and any(other is not None and other == key for other in listed_keys)
 
 
-def _find_uncertainty(
-    entry: AffectedEntry, interval: Interval, release: str, version: str
-) -> UnknownReason | None:
+def _find_uncertainty(entry: AffectedEntry, interval: Interval, release: str, version: str) -> UnknownReason | None:
     """Returns why an entry may not apply even though `version` is in its interval, or None if it applies."""
     if not matches_release(release, entry.stream.release):
         return UnknownReason.NO_RELEASE
@@ -228,10 +206,7 @@ def _find_uncertainty(
     if (
         entry.stream.is_uncertain
         or _is_for_other_builds(entry, version)
-        or (
-            interval.fixed
-            and _module_series(interval.fixed, entry) != _module_series(version, entry)
-        )
+        or (interval.fixed and _module_series(interval.fixed, entry) != _module_series(version, entry))
     ):
         is_named = _is_in_named_module(interval.fixed, entry)
         return UnknownReason.OTHER_MODULE if is_named else UnknownReason.OTHER_STREAM
@@ -253,9 +228,7 @@ def _module_series(version: str, entry: AffectedEntry) -> str:
     return entry.module_stream if series[1].startswith(f"{entry.module_stream}.") else series[1]
 
 
-def _lowest_fix(
-    entries: Sequence[AffectedEntry], scheme: str, build: Build, verdicts: list[MatchVerdict]
-) -> str:
+def _lowest_fix(entries: Sequence[AffectedEntry], scheme: str, build: Build, verdicts: list[MatchVerdict]) -> str:
     """Returns the lowest fixed version that no overlapping entry affects, or an empty string if there is none."""
     tried_versions = {""}
     while fixes := {verdict.fixed_version for verdict in verdicts} - tried_versions:

@@ -36,11 +36,7 @@ class Interval(NamedTuple):
             return False
         if end_key is None:
             return True
-        return (
-            not end_key < aligned(key, end_key)
-            if includes_end
-            else bool(aligned(key, end_key) < end_key)
-        )
+        return not end_key < aligned(key, end_key) if includes_end else bool(aligned(key, end_key) < end_key)
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
@@ -60,9 +56,7 @@ def find_affected_intervals(scheme: str, range_: OsvRange) -> tuple[Interval, ..
         return None
     # "0" sorts before all versions, even "0~1". Distributions use "fixed in 0" to mean "never affected".
     sentinels = (("introduced", "0"), ("fixed", "0"), ("limit", "*"))
-    keyed_events = [
-        (get_version_key(scheme, event[1]), *event) for event in events if event not in sentinels
-    ]
+    keyed_events = [(get_version_key(scheme, event[1]), *event) for event in events if event not in sentinels]
     if any(key is None for key, _, _ in keyed_events):
         return None
     is_open = ("introduced", "0") in events and ("fixed", "0") not in events
@@ -72,9 +66,7 @@ def find_affected_intervals(scheme: str, range_: OsvRange) -> tuple[Interval, ..
         return tuple(intervals)
     limit = max(limits)
     return tuple(
-        interval
-        if interval.end is not None and interval.end < limit
-        else Interval(interval.first, limit)
+        interval if interval.end is not None and interval.end < limit else Interval(interval.first, limit)
         for interval in intervals
     )
 

@@ -14,12 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, TypeVar
 
-from controller.features.advisories.osv.ecosystems import (
-    PackageKey,
-    ReleaseStream,
-    normalized_key,
-    parse_ecosystem,
-)
+from controller.features.advisories.osv.ecosystems import PackageKey, ReleaseStream, normalized_key, parse_ecosystem
 from controller.features.advisories.osv.severity import SeverityRating, rate_severity
 
 #: Maximum record size. Distribution kernel advisories list every build of every flavour, and reach megabytes.
@@ -112,16 +107,12 @@ def read_advisory(content: bytes) -> Advisory:
     entries = _parse_entries(record)
     if id_.startswith(("ALSA-", "ALBA-", "ALEA-")):
         is_security_fix = id_.startswith("ALSA-") or b"CVE-" in content
-        entries = _apply_almalinux_summary(
-            entries, _parse_summary(record), is_security_fix=is_security_fix
-        )
+        entries = _apply_almalinux_summary(entries, _parse_summary(record), is_security_fix=is_security_fix)
     upstream_ids = _parse_upstream_ids(record)
     if not upstream_ids and any(key.ecosystem == "AlmaLinux" for key in entries):
         # AlmaLinux lists fixed CVEs under `related_id`. Other databases use that field for distinct vulnerabilities.
         upstream_ids = tuple(
-            related_id
-            for related_id in _parse_ids(record, "related")
-            if related_id.startswith("CVE-")
+            related_id for related_id in _parse_ids(record, "related") if related_id.startswith("CVE-")
         )
     published_ms = modified_ms = _parse_time_ms(record, "modified")
     with suppress(InvalidAdvisory):  # The field is optional.
@@ -152,30 +143,18 @@ def _parse_json(content: bytes) -> dict[str, Any]:
 
 def _parse_entries(record: dict[str, Any]) -> dict[PackageKey, tuple[AffectedEntry, ...]]:
     entries: dict[PackageKey, list[AffectedEntry]] = {}
-    scores, label = (
-        _parse_scores(record),
-        _get_custom_string(record, "database_specific", "severity"),
-    )
+    scores, label = (_parse_scores(record), _get_custom_string(record, "database_specific", "severity"))
     default_severity = rate_severity(scores, "", label)
     for affected_entry in _get_list(record, "affected", dict):
         package = _get_field(affected_entry, "package", dict)
         if not package:
             continue  # The entry describes Git commits, not a package.
-        ecosystem, stream = parse_ecosystem(
-            _require_string(package.get("ecosystem"), "package.ecosystem")
-        )
-        key = normalized_key(
-            sys.intern(ecosystem), _require_string(package.get("name"), "package.name")
-        )
+        ecosystem, stream = parse_ecosystem(_require_string(package.get("ecosystem"), "package.ecosystem"))
+        key = normalized_key(sys.intern(ecosystem), _require_string(package.get("name"), "package.name"))
         entries.setdefault(key, []).append(_parse_entry(affected_entry, stream, default_severity))
     for key, package_entries in entries.items():
-        if (
-            sum(len(range_.events) for entry in package_entries for range_ in entry.ranges)
-            > MAX_EVENTS
-        ):
-            raise InvalidAdvisory(
-                f"events: package {key.name} has more than {MAX_EVENTS} range events"
-            )
+        if sum(len(range_.events) for entry in package_entries for range_ in entry.ranges) > MAX_EVENTS:
+            raise InvalidAdvisory(f"events: package {key.name} has more than {MAX_EVENTS} range events")
     return {key: tuple(package_entries) for key, package_entries in entries.items()}
 
 
@@ -192,8 +171,7 @@ def _apply_almalinux_summary(
     stream = match[1] if (match := _MODULE_STREAM_PATTERN.search(summary)) else ""
     return {
         key: tuple(
-            entry._replace(severity=max(severity, entry.severity), module_stream=stream)
-            for entry in package_entries
+            entry._replace(severity=max(severity, entry.severity), module_stream=stream) for entry in package_entries
         )
         for key, package_entries in entries.items()
     }
@@ -226,9 +204,7 @@ def _parse_range(range_: dict[str, Any]) -> OsvRange:
     for event in _get_list(range_, "events", dict):
         for kind, version in event.items():
             if kind not in _RANGE_EVENT_TYPES:
-                raise InvalidAdvisory(
-                    f"events: {kind[:40]!r} is not one of {', '.join(sorted(_RANGE_EVENT_TYPES))}"
-                )
+                raise InvalidAdvisory(f"events: {kind[:40]!r} is not one of {', '.join(sorted(_RANGE_EVENT_TYPES))}")
             events.append((sys.intern(kind), _require_string(version, f"events.{kind}")))
     return OsvRange(_require_string(range_.get("type"), "ranges.type"), tuple(events))
 

@@ -58,9 +58,7 @@ _LOWEST_SCORES: Final = (
 )
 
 
-def rate_severity(
-    scores: Iterable[tuple[str, str]], distribution_label: str, database_label: str
-) -> SeverityRating:
+def rate_severity(scores: Iterable[tuple[str, str]], distribution_label: str, database_label: str) -> SeverityRating:
     """Computes a severity from OSV (type, score) pairs and two optional severity labels.
 
     Uses the highest score of the newest CVSS version, and falls back to `database_label`. `distribution_label`
@@ -72,9 +70,7 @@ def rate_severity(
             override = override or _parse_level(text)
         elif len(text) <= MAX_VECTOR_BYTES and (severity := _score_vector(kind, text)):
             cvss_ratings.append((kind, severity))
-    base_rating = (
-        max(cvss_ratings)[1] if cvss_ratings else SeverityRating(_parse_level(database_label))
-    )
+    base_rating = max(cvss_ratings)[1] if cvss_ratings else SeverityRating(_parse_level(database_label))
     return SeverityRating(override) if override and override != base_rating.level else base_rating
 
 

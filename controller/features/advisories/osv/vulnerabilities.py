@@ -27,9 +27,7 @@ def vulnerability_names(advisories: Collection[Advisory]) -> dict[str, tuple[str
         names_by_alias.update(dict.fromkeys(group, cves or (min(group),)))
     for advisory in without_cve:
         ids = advisory.upstream or (advisory.id,)
-        names[advisory.id] = tuple(
-            sorted({name for id_ in ids for name in names_by_alias.get(id_, (id_,))})
-        )
+        names[advisory.id] = tuple(sorted({name for id_ in ids for name in names_by_alias.get(id_, (id_,))}))
     return names
 
 

@@ -39,9 +39,7 @@ _VULNERABILITY_ID: Final = re.compile(r"\w{1,32}-[\w.:-]{1,95}", re.ASCII)
 MatchFiller = Callable[[Sequence[vex_pb2.VexDocument]], Awaitable[None]]
 
 
-def install(
-    host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions, fill_matches: MatchFiller
-) -> None:
+def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions, fill_matches: MatchFiller) -> None:
     """Registers the VEX document and exemption RPCs."""
     documents = VexDocumentMethods(host.replica, suppressions, fill_matches)
     host.serve(vex_pb2, documents, ExemptionMethods(host.replica, feeds))
@@ -52,9 +50,7 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
 
     kind = DOCUMENT
 
-    def __init__(
-        self, replica: Replica, suppressions: LiveSuppressions, fill_matches: MatchFiller
-    ) -> None:
+    def __init__(self, replica: Replica, suppressions: LiveSuppressions, fill_matches: MatchFiller) -> None:
         super().__init__(replica)
         self._suppressions = suppressions
         self._fill_matches = fill_matches
@@ -69,23 +65,14 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
             )
         existing_subjects = set(self._state.iter_subjects(request.domain, DOCUMENT.collection))
         existing_subjects.discard(DOCUMENT.subject(request.document_id))
-        if (
-            sum(
-                DOCUMENT.exists(self._state, request.domain, subject)
-                for subject in existing_subjects
-            )
-            >= MAX_DOCUMENTS
-        ):
+        if sum(DOCUMENT.exists(self._state, request.domain, subject) for subject in existing_subjects) >= MAX_DOCUMENTS:
             raise InvalidField(
-                "domain",
-                f"already has the maximum of {MAX_DOCUMENTS} VEX documents; delete outdated documents first",
+                "domain", f"already has the maximum of {MAX_DOCUMENTS} VEX documents; delete outdated documents first"
             )
         try:
             await asyncio.to_thread(read_document, request.spec)
         except BadDocument as error:
-            raise InvalidField(
-                "spec.content", f"is invalid: {error}", document_reason=error.reason
-            ) from error
+            raise InvalidField("spec.content", f"is invalid: {error}", document_reason=error.reason) from error
         reply = await super().create(request, caller)
         if reply.HasField("document"):
             await self._fill_status([reply.document])
@@ -134,34 +121,20 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
         if not _VULNERABILITY_ID.fullmatch(spec.vulnerability):
             raise InvalidField("spec.vulnerability", "must be a single ID, such as CVE-2021-44228")
         if not spec.reason.strip():
-            raise InvalidField(
-                "spec.reason", "is required; explain why the vulnerability needs no action"
-            )
+            raise InvalidField("spec.reason", "is required; explain why the vulnerability needs no action")
         check_text(spec.reason, "spec.reason")
         if not 0 < spec.expire_time.ToMilliseconds() - wall_clock_ms() <= MAX_WAIVER_DAYS * _DAY_MS:
             raise InvalidField(
-                "spec.expire_time",
-                f"must be within the next {MAX_WAIVER_DAYS} days; specify a duration such as 30d",
+                "spec.expire_time", f"must be within the next {MAX_WAIVER_DAYS} days; specify a duration such as 30d"
             )
         check_text(spec.component, "spec.component", MAX_WORD_BYTES)
         if spec.component and spec.hosts_only:
-            raise InvalidField(
-                "spec.hosts_only",
-                "cannot be combined with a component; create two exemptions instead",
-            )
+            raise InvalidField("spec.hosts_only", "cannot be combined with a component; create two exemptions instead")
         purl = read_purl(spec.purl)
-        if spec.purl and (
-            not purl
-            or purl.package.matches_any_distribution
-            or find_missing_namespace(purl.package)
-        ):
-            raise InvalidField(
-                "spec.purl", "must be a complete package URL, such as pkg:deb/debian/libssl3"
-            )
+        if spec.purl and (not purl or purl.package.matches_any_distribution or find_missing_namespace(purl.package)):
+            raise InvalidField("spec.purl", "must be a complete package URL, such as pkg:deb/debian/libssl3")
 
-    def fill_computed_fields(
-        self, resource: vex_pb2.Exemption, state_view: StateView, subject: str
-    ) -> None:
+    def fill_computed_fields(self, resource: vex_pb2.Exemption, state_view: StateView, subject: str) -> None:
         """Sets the `expired` field."""
         resource.expired = resource.spec.expire_time.ToMilliseconds() <= wall_clock_ms()
 

@@ -50,9 +50,7 @@ def read_csaf(document: Json) -> Iterator[VexStatement]:
     time_ms = get_first_time_ms((tracking, "current_release_date"))
     products = _parse_product_tree(get_field(document, "product_tree", dict))
     for vulnerability in get_list(document, "vulnerabilities", dict):
-        aliases = (
-            get_field(id_entry, "text", str) for id_entry in get_list(vulnerability, "ids", dict)
-        )
+        aliases = (get_field(id_entry, "text", str) for id_entry in get_list(vulnerability, "ids", dict))
         ids = normalize_ids(get_field(vulnerability, "cve", str), aliases)
         labels = {
             product: get_field(flag, "label", str)
@@ -71,10 +69,7 @@ def _parse_product_tree(tree: Json) -> dict[str, tuple[ProductIdentity, ProductI
     identities = dict(
         [
             *_walk_branches(tree, ""),
-            *(
-                _parse_product(product, "")
-                for product in get_list(tree, "full_product_names", dict)
-            ),
+            *(_parse_product(product, "") for product in get_list(tree, "full_product_names", dict)),
         ]
     )
     products: dict[str, tuple[ProductIdentity, ProductIdentity | None]] = {
@@ -108,9 +103,7 @@ def _parse_product(product: Json, version: str) -> tuple[str, ProductIdentity]:
         # Red Hat uses the package name as the version to mean "all versions".
         if version.removesuffix(".src") != identity.purl.package.name:
             identity = identity.at_version(version)
-    elif (cpe_match := _CPE_PATTERN.match(get_field(helper, "cpe", str))) and cpe_match[
-        1
-    ] in _DISTRIBUTIONS_BY_CPE:
+    elif (cpe_match := _CPE_PATTERN.match(get_field(helper, "cpe", str))) and cpe_match[1] in _DISTRIBUTIONS_BY_CPE:
         distribution = _DISTRIBUTIONS_BY_CPE[cpe_match[1]]
         if release := parse_distro_release(cpe_match[2], distribution):
             identity = ProductIdentity(system=(distribution, release))

@@ -20,11 +20,7 @@ from controller.features.advisories.vex.statements import (
     is_suppressing,
     normalize_ids,
 )
-from controller.features.supply.sboms.distributions import (
-    distribution_name,
-    is_coreos,
-    parse_distro_release,
-)
+from controller.features.supply.sboms.distributions import distribution_name, is_coreos, parse_distro_release
 from controller.features.supply.sboms.purls import Package, Purl
 
 _SUPPRESSES_BY_STATE: Final = {
@@ -44,28 +40,19 @@ def read_cyclonedx(document: Json) -> Iterator[VexStatement]:
     product, root_ref = _parse_identity(root), get_field(root, "bom-ref", str)
     components = (*_walk_components(document), *_walk_components(root), root)
     by_ref = {
-        ref: _parse_identity(component)
-        for component in components
-        if (ref := get_field(component, "bom-ref", str))
+        ref: _parse_identity(component) for component in components if (ref := get_field(component, "bom-ref", str))
     }
     for vulnerability in get_list(document, "vulnerabilities", dict):
         analysis = get_field(vulnerability, "analysis", dict)
         if not (state := get_field(analysis, "state", str)):
             continue
-        aliases = (
-            get_field(reference, "id", str)
-            for reference in get_list(vulnerability, "references", dict)
-        )
+        aliases = (get_field(reference, "id", str) for reference in get_list(vulnerability, "references", dict))
         ids, is_harmless = (
             normalize_ids(get_field(vulnerability, "id", str), aliases),
             is_suppressing(state, _SUPPRESSES_BY_STATE),
         )
-        time_ms = get_first_time_ms(
-            (analysis, "lastUpdated"), (analysis, "firstIssued"), (metadata, "timestamp")
-        )
-        reason = format_reason(
-            state, get_field(analysis, "justification", str), get_field(analysis, "detail", str)
-        )
+        time_ms = get_first_time_ms((analysis, "lastUpdated"), (analysis, "firstIssued"), (metadata, "timestamp"))
+        reason = format_reason(state, get_field(analysis, "justification", str), get_field(analysis, "detail", str))
         for affected_entry in get_list(vulnerability, "affects", dict) or [{}]:
             ref = get_field(affected_entry, "ref", str)
             identity = by_ref.get(ref) or parse_identity(ref)
@@ -96,17 +83,13 @@ def _walk_components(parent: Json) -> Iterator[Json]:
 
 
 def _parse_identity(component: Json) -> ProductIdentity:
-    name, version, purl = (
-        get_field(component, field, str) for field in ("name", "version", "purl")
-    )
+    name, version, purl = (get_field(component, field, str) for field in ("name", "version", "purl"))
     if component.get("type") == "operating-system" and not purl:
         distribution = distribution_name(name.lower())
         # RHCOS shares RHEL's packages, but a statement about RHCOS must not apply to every RHEL host.
         if not is_coreos(name) and (release := parse_distro_release(version, distribution)):
             return ProductIdentity(system=(distribution, release))
-    hashes = (
-        hash_ for hash_ in get_list(component, "hashes", dict) if hash_.get("alg") == "SHA-256"
-    )
+    hashes = (hash_ for hash_ in get_list(component, "hashes", dict) if hash_.get("alg") == "SHA-256")
     identity = parse_identity(purl, get_field(next(hashes, {}), "content", str))
     if name and not purl:
         identity = identity._replace(purl=Purl(Package("generic", "", name), ""))

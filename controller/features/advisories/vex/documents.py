@@ -22,12 +22,7 @@ from controller.fleet.supply.trust import SupplyTrust
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.documents import BadDocument, read_json
-from souverix.trust.evidence.envelopes import (
-    Envelope,
-    is_envelope_signed_by,
-    read_envelope,
-    read_statement,
-)
+from souverix.trust.evidence.envelopes import Envelope, is_envelope_signed_by, read_envelope, read_statement
 from souverix.v1 import artifact_pb2, vex_pb2
 
 #: Maximum decompressed size. Rancher's document for k3s has 2.5 MB.
@@ -82,17 +77,13 @@ def read_document(spec: vex_pb2.VexDocumentSpec) -> ParsedVexDocument:
         if not subjects:
             raise build_malformed_error("the attestation has no subject with a SHA-256 digest")
     else:
-        raise build_malformed_error(
-            "the document is not signed; provide a detached signature or a signed attestation"
-        )
+        raise build_malformed_error("the document is not signed; provide a detached signature or a signed attestation")
     format_name, statement_iter = _parse_statements(parsed_json, subjects)
     statements = list(islice(statement_iter, MAX_STATEMENTS + 1))
     if not statements:
         raise build_malformed_error("the document contains no vulnerability statements")
     if len(statements) > MAX_STATEMENTS:
-        raise build_malformed_error(
-            f"the document has more than {MAX_STATEMENTS} statements; split it"
-        )
+        raise build_malformed_error(f"the document has more than {MAX_STATEMENTS} statements; split it")
     return ParsedVexDocument(envelope, format_name, statements, frozenset(subjects))
 
 
@@ -102,9 +93,7 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
         document = read_document(spec)
     except BadDocument as error:
         return VexVerdict(vex_pb2.VexDocument(problem=f"failed to parse the document: {error}"))
-    identified_statements = [
-        statement for statement in document.statements if statement.is_identified
-    ]
+    identified_statements = [statement for statement in document.statements if statement.is_identified]
     status = vex_pb2.VexDocument(
         format=document.format,
         statement_count=len(document.statements),
@@ -118,9 +107,7 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
     except BadDocument as error:
         status.problem = str(error)
     status.signers.extend(dict.fromkeys(signature.signer.name for signature in signers))
-    recheck_times_ms += [
-        signature.expire_ms for signature in signers if signature.expire_ms is not None
-    ]
+    recheck_times_ms += [signature.expire_ms for signature in signers if signature.expire_ms is not None]
     by_id: dict[str, list[VexStatement]] = {}
     for statement in identified_statements if signers else ():
         if statement.suppresses and statement.time_ms > now_ms:
@@ -138,26 +125,16 @@ def _trusted_signers(
     envelope: Envelope, certificates: Sequence[bytes], trust: SupplyTrust, now_ms: int
 ) -> list[VerifiedSigner]:
     """Returns the envelope's signers that are currently trusted for VEX. Raises `BadDocument` if there are none."""
-    signatures = find_signers(
-        now_ms, trust.signers, certificates, partial(is_envelope_signed_by, envelope)
-    )
-    vex_signatures = [
-        signature
-        for signature in signatures
-        if artifact_pb2.SIGNER_USE_VEX in signature.signer.uses
-    ]
+    signatures = find_signers(now_ms, trust.signers, certificates, partial(is_envelope_signed_by, envelope))
+    vex_signatures = [signature for signature in signatures if artifact_pb2.SIGNER_USE_VEX in signature.signer.uses]
     if unexpired_signatures := [
-        signature
-        for signature in vex_signatures
-        if signature.expire_ms is None or now_ms < signature.expire_ms
+        signature for signature in vex_signatures if signature.expire_ms is None or now_ms < signature.expire_ms
     ]:
         return unexpired_signatures
     if vex_signatures:
         problem = f"trust in signer {vex_signatures[0].signer.name} has expired"
     elif signatures:
-        problem = (
-            f"the supply policy does not grant SIGNER_USE_VEX to signer {signatures[0].signer.name}"
-        )
+        problem = f"the supply policy does not grant SIGNER_USE_VEX to signer {signatures[0].signer.name}"
     else:
         problem = f"the document is not signed by any signer in the supply policy of {trust.domain}"
     raise BadDocument("SIGNER_UNKNOWN", problem)
@@ -169,9 +146,7 @@ def _not_before_times_ms(certificates: Sequence[bytes]) -> Iterator[int]:
             yield int(parse_der(certificate).not_valid_before_utc.timestamp() * 1000)
 
 
-def _parse_statements(
-    parsed_json: Any, subjects: Sequence[str]
-) -> tuple[str, Iterator[VexStatement]]:
+def _parse_statements(parsed_json: Any, subjects: Sequence[str]) -> tuple[str, Iterator[VexStatement]]:
     match parsed_json:
         case {"@context": str(context)} if context.startswith("https://openvex.dev/ns"):
             return "OpenVEX", read_openvex(parsed_json, subjects)

@@ -55,22 +55,14 @@ class LiveSuppressions:
     def is_changed_by(applied: AppliedCommit) -> bool:
         """Returns whether a commit may change the suppressions."""
         return bool(
-            applied.select_keys(
-                DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY
-            )
-        ) or any(
-            key.subject.startswith(_SUBJECTS) for key in applied.select_keys(aspects.EXISTENCE)
-        )
+            applied.select_keys(DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY)
+        ) or any(key.subject.startswith(_SUBJECTS) for key in applied.select_keys(aspects.EXISTENCE))
 
     async def current(self) -> Suppressions:
         """Returns the active suppressions. The same object is returned until its inputs change or it expires."""
         async with self._lock:
             if wall_clock_ms() < self._computed_ms:  # The clock moved backwards.
-                self._declarations, self._verdict_cache, self._current = (
-                    ([], []),
-                    {},
-                    Suppressions(),
-                )
+                self._declarations, self._verdict_cache, self._current = (([], []), {}, Suppressions())
                 self._computed_ms = 0
             documents, exemptions = declarations = (
                 self._read_declarations(DOCUMENT),
@@ -82,13 +74,9 @@ class LiveSuppressions:
                     verification = await self._verify(source.name, domain, write.body())
                     self._verdict_cache[source.name] = verification  # Keep progress if cancelled.
                     verdicts.append((source, verification.verdict))
-                self._verdict_cache = {
-                    source.name: self._verdict_cache[source.name] for source, _ in verdicts
-                }
+                self._verdict_cache = {source.name: self._verdict_cache[source.name] for source, _ in verdicts}
                 specs = [(exemption.source, exemption.write.body()) for exemption in exemptions]
-                self._current = await asyncio.to_thread(
-                    Suppressions, verdicts, specs, wall_clock_ms()
-                )
+                self._current = await asyncio.to_thread(Suppressions, verdicts, specs, wall_clock_ms())
                 self._declarations, self._computed_ms = declarations, wall_clock_ms()
             return self._current
 
@@ -100,20 +88,11 @@ class LiveSuppressions:
     async def load_document(self, document: vex_pb2.VexDocument) -> Suppressions:
         """Returns the statements of a single document in its own domain. The document does not have to be stored."""
         verification = await self._verify(document.name, document.domain, document.spec)
-        source = SuppressionSource(
-            document.name, frozenset({document.domain}), document.update_principal
-        )
-        return await asyncio.to_thread(
-            Suppressions, [(source, verification.verdict)], (), wall_clock_ms()
-        )
+        source = SuppressionSource(document.name, frozenset({document.domain}), document.update_principal)
+        return await asyncio.to_thread(Suppressions, [(source, verification.verdict)], (), wall_clock_ms())
 
-    async def _verify(
-        self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec
-    ) -> _CachedVerdict:
-        policies, cached_verdict = (
-            get_policy_events_on_path(self._state, domain),
-            self._verdict_cache.get(name),
-        )
+    async def _verify(self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec) -> _CachedVerdict:
+        policies, cached_verdict = (get_policy_events_on_path(self._state, domain), self._verdict_cache.get(name))
         if (
             cached_verdict
             and cached_verdict[:2] == (spec, policies)

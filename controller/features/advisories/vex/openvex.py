@@ -17,12 +17,7 @@ from controller.features.advisories.vex.statements import (
     normalize_ids,
 )
 
-_SUPPRESSES_BY_STATUS: Final = {
-    "not_affected": True,
-    "fixed": True,
-    "affected": False,
-    "under_investigation": False,
-}
+_SUPPRESSES_BY_STATUS: Final = {"not_affected": True, "fixed": True, "affected": False, "under_investigation": False}
 
 
 def read_openvex(document: Json, subjects: Sequence[str]) -> Iterator[VexStatement]:
@@ -33,21 +28,15 @@ def read_openvex(document: Json, subjects: Sequence[str]) -> Iterator[VexStateme
             get_field(vulnerability, "name", str) or get_field(vulnerability, "@id", str),
             get_list(vulnerability, "aliases", str),
         )
-        time_ms = get_first_time_ms(
-            (statement, "last_updated"), (statement, "timestamp"), (document, "timestamp")
-        )
+        time_ms = get_first_time_ms((statement, "last_updated"), (statement, "timestamp"), (document, "timestamp"))
         status = get_field(statement, "status", str)
         suppresses = is_suppressing(status, _SUPPRESSES_BY_STATUS)
         reason = format_reason(
-            status,
-            get_field(statement, "justification", str),
-            get_field(statement, "impact_statement", str),
+            status, get_field(statement, "justification", str), get_field(statement, "impact_statement", str)
         )
         for entry in get_field(statement, "products", list) or subjects or [""]:
             product, fields = _parse_identity(entry), _as_object(entry, "@id")
-            subcomponents = get_field(fields, "subcomponents", list) or get_field(
-                statement, "subcomponents", list
-            )
+            subcomponents = get_field(fields, "subcomponents", list) or get_field(statement, "subcomponents", list)
             for package in map(_parse_identity, subcomponents) if subcomponents else (None,):
                 yield VexStatement(ids, time_ms, suppresses, reason, product, package)
 
@@ -59,10 +48,7 @@ def _as_object(value: Any, name: str) -> Json:
 def _parse_identity(entry: Any) -> ProductIdentity:
     fields = _as_object(entry, "@id")
     sha256 = get_field(get_field(fields, "hashes", dict), "sha-256", str)
-    identifiers = (
-        get_field(get_field(fields, "identifiers", dict), "purl", str),
-        get_field(fields, "@id", str),
-    )
+    identifiers = (get_field(get_field(fields, "identifiers", dict), "purl", str), get_field(fields, "@id", str))
     # Use the more specific of the two identifiers.
     return max(
         (parse_identity(text, sha256) for text in identifiers),

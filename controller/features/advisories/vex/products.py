@@ -77,9 +77,7 @@ class ProductIdentity(NamedTuple):
         """Returns whether the identity matches a release, or None if unknown."""
         if self.digest:
             return self.digest in product.digests
-        result = any_of(
-            self._matches_purl(*package_version) for package_version in product.packages
-        )
+        result = any_of(self._matches_purl(*package_version) for package_version in product.packages)
         if not self.repository:
             return result
         is_same_repository = self.repository == product.repository if product.repository else None
@@ -90,9 +88,7 @@ class ProductIdentity(NamedTuple):
         package, version = component.package, component.version
         if self.system is not None:
             distribution, release = self.system
-            is_same_distribution = (
-                package.namespace == distribution and package.type in DISTRIBUTION_TYPES
-            )
+            is_same_distribution = package.namespace == distribution and package.type in DISTRIBUTION_TYPES
             return is_same_distribution and matches_release(component.distro_release, release)
         if (purl := self.purl) is None:
             return False
@@ -120,11 +116,7 @@ class ProductIdentity(NamedTuple):
         if package.type == "golang" and build and version and not version.endswith(f"+{build}"):
             return False
         try:
-            version_range = (
-                read_range(self.versions, package)
-                if self.versions
-                else purl_version_range(self.purl)
-            )
+            version_range = read_range(self.versions, package) if self.versions else purl_version_range(self.purl)
         except InvalidRange:
             return None
         return {InRange.YES: True, InRange.NO: False}.get(version_range.evaluate(version))

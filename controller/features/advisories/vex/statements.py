@@ -43,9 +43,7 @@ class VexStatement(NamedTuple):
 
         If the match is uncertain, only non-suppressing statements apply, so that no finding is hidden by mistake.
         """
-        result = any_of(
-            (self.product.matches_product(product), self.product.matches_package(component))
-        )
+        result = any_of((self.product.matches_product(product), self.product.matches_package(component)))
         return self._applies_within(result, component)
 
     def applies_to_dependency(self, component: SbomComponent, program: SbomComponent) -> bool:
@@ -107,12 +105,8 @@ def get_first_time_ms(*fields: tuple[Json, str]) -> int:
     try:
         time = datetime.fromisoformat(text.upper())
     except ValueError as error:
-        problem = (
-            f"{text[:80]!r} is not a valid timestamp" if text else f"{fields[-1][1]!r} is missing"
-        )
-        raise build_malformed_error(
-            f"{problem}; timestamps are required to determine the latest statement"
-        ) from error
+        problem = f"{text[:80]!r} is not a valid timestamp" if text else f"{fields[-1][1]!r} is missing"
+        raise build_malformed_error(f"{problem}; timestamps are required to determine the latest statement") from error
     return int(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000)
 
 
@@ -125,8 +119,6 @@ def is_suppressing(status: str, statuses: dict[str, bool]) -> bool:
 
 def format_reason(status: str, justification: str, detail: str) -> str:
     """Formats a one-line reason, such as "not affected: vulnerable code not present"."""
-    status, justification, detail = (
-        text[:MAX_REASON_CHARS] for text in (status, justification, detail)
-    )
+    status, justification, detail = (text[:MAX_REASON_CHARS] for text in (status, justification, detail))
     parts = (status.replace("_", " "), justification.replace("_", " "), detail)
     return " ".join(": ".join(filter(None, parts)).split())[:MAX_REASON_CHARS]

@@ -104,10 +104,7 @@ class Suppressions:
                 return suppression
         exemptions = (
             vex_pb2.Suppression(
-                source=source.name,
-                author=source.principal,
-                reason=spec.reason,
-                expire_time=spec.expire_time,
+                source=source.name, author=source.principal, reason=spec.reason, expire_time=spec.expire_time
             )
             for name in names
             for source, spec in self._exemptions.get(name, ())
@@ -116,12 +113,7 @@ class Suppressions:
         return max(exemptions, key=lambda exemption: exemption.expire_time.seconds, default=None)
 
     def find_statement(
-        self,
-        domain: str,
-        ids: Iterable[str],
-        component: SbomComponent,
-        product: Product,
-        dependents: Dependents,
+        self, domain: str, ids: Iterable[str], component: SbomComponent, product: Product, dependents: Dependents
     ) -> SignedStatement | None:
         """Returns the VEX statement that decides a finding, or None. See `find` for the parameters."""
         trusted = list(self._iter_trusted_statements(domain, ids, product))
@@ -130,9 +122,7 @@ class Suppressions:
             applicable.append(program_statement)
         return max(applicable, key=_precedence, default=None)
 
-    def _iter_trusted_statements(
-        self, domain: str, ids: Iterable[str], product: Product
-    ) -> Iterator[SignedStatement]:
+    def _iter_trusted_statements(self, domain: str, ids: Iterable[str], product: Product) -> Iterator[SignedStatement]:
         for name in map(str.upper, ids):
             for source, verdict in self._documents.get(name, ()):
                 is_other_product = verdict.subjects and verdict.subjects.isdisjoint(product.digests)
@@ -160,26 +150,18 @@ def _find_program_statement(
     program. The oldest of their statements is returned, so that any later correction takes precedence.
     """
     latest: dict[SbomComponent, SignedStatement] = {}
-    for program in sorted(
-        find_reachable([library], lambda node: dependents.get(node, ())) - {library}
-    ):
-        if matching := [
-            entry for entry in statements if entry.statement.applies_to_dependency(library, program)
-        ]:
+    for program in sorted(find_reachable([library], lambda node: dependents.get(node, ())) - {library}):
+        if matching := [entry for entry in statements if entry.statement.applies_to_dependency(library, program)]:
             latest[program] = max(matching, key=_precedence)
     if affected := [entry for entry in latest.values() if not entry.statement.suppresses]:
         return max(affected, key=_precedence)
-    reached = find_reachable(
-        [library], lambda node: () if node in latest else dependents.get(node, ())
-    )
+    reached = find_reachable([library], lambda node: () if node in latest else dependents.get(node, ()))
     if all(node in latest or node in dependents for node in reached):
         return min(latest.values(), key=_precedence, default=None)
     return None
 
 
-def _exemption_covers(
-    spec: vex_pb2.ExemptionSpec, component: SbomComponent, product: Product
-) -> bool:
+def _exemption_covers(spec: vex_pb2.ExemptionSpec, component: SbomComponent, product: Product) -> bool:
     if spec.component not in ("", product.component) or (spec.hosts_only and product != HOST):
         return False
     return not spec.purl or parse_identity(spec.purl).matches_package(component) is True

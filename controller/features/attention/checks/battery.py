@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import (
-    IN_SERVICE,
-    CheckedNode,
-    GroupMembers,
-    node_check,
-)
+from controller.features.attention.node_check import IN_SERVICE, CheckedNode, GroupMembers, node_check
 from controller.fleet.attention.rules import LOW_BATTERY_PCT
 from controller.fleet.twin.measurements import NodeChange
 from souverix.v1 import attention_pb2

@@ -12,13 +12,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.commands.messages import get_delivery_record
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    get_authority_table,
-    optional_ms,
-    summarize_names,
-)
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, optional_ms, summarize_names
 from federation.events.aspects import DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
@@ -80,16 +74,12 @@ class CommandFailureTracker(Tracker):
         """Returns the changed deliveries that have failed, or whose command has other failures."""
         sources = ((key, f"{key.domain}/{key.subject}") for key in applied.select_keys(DELIVERY))
         return [
-            source
-            for key, source in sources
-            if self.owning_source(source) in self._failures or self._has_failed(key)
+            source for key, source in sources if self.owning_source(source) in self._failures or self._has_failed(key)
         ]
 
     def _has_failed(self, key: Key[command_pb2.Delivery]) -> bool:
         # Reading one field without validation is cheaper than queueing the delivery.
-        return any(
-            write.unchecked_body().state in SEVERITIES for write in self.state_view.siblings(key)
-        )
+        return any(write.unchecked_body().state in SEVERITIES for write in self.state_view.siblings(key))
 
     def all_sources(self, context: CheckContext) -> Iterator[str]:
         """Yields the unsuccessful deliveries of the commands that have failed recently."""

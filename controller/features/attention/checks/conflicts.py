@@ -17,15 +17,7 @@ from controller.fleet.state_view import (
     get_conflict_ledger,
     get_effective_ms,
 )
-from federation.events.aspects import (
-    AUTHORITY,
-    CONFLICT,
-    DESIRED_STATE,
-    EXISTENCE,
-    LIFECYCLE,
-    PLACEMENT,
-    POLICY,
-)
+from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, EXISTENCE, LIFECYCLE, PLACEMENT, POLICY
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Key
@@ -74,26 +66,16 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
     next_step = f"souverixctl describe conflict {conflict_id}"
     if key.aspect == EXISTENCE:
         # Omit the writer of the "exists" value, which may only be the controller that detected the concurrent change.
-        deleted_by = _format_writers(
-            write for write in writes if not write.body_as(EXISTENCE).exists
-        )
+        deleted_by = _format_writers(write for write in writes if not write.body_as(EXISTENCE).exists)
         deletion_clause = f"deleted by {deleted_by} and " if deleted_by else ""
-        outcome = (
-            "it still exists"
-            if exists(state_view, key.domain, key.subject)
-            else "it is now deleted"
-        )
+        outcome = "it still exists" if exists(state_view, key.domain, key.subject) else "it is now deleted"
         message = f"{key.subject} was concurrently {deletion_clause}modified or created; {outcome}"
     elif key.aspect == AUTHORITY:
         kind, severity = AUTHORITY_MISMATCH, Severity.CRITICAL
-        claimants = " and ".join(
-            sorted({write.body_as(AUTHORITY).master_of_record for write in writes})
-        )
+        claimants = " and ".join(sorted({write.body_as(AUTHORITY).master_of_record for write in writes}))
         winner = state_view.winner(key)
         master_of_record = winner.body_as(AUTHORITY).master_of_record if winner is not None else ""
-        message = (
-            f"{claimants} were each declared master-of-record; {master_of_record} takes precedence"
-        )
+        message = f"{claimants} were each declared master-of-record; {master_of_record} takes precedence"
         next_step = f"souverixctl describe domain {key.domain}"
     else:
         message = (
@@ -104,15 +86,7 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
     nodes = int(key.subject.startswith("nodes/"))
     display_id = key.subject.rpartition("/")[2]
     condition = Condition(
-        kind,
-        key.domain,
-        subject,
-        severity,
-        since_ms,
-        message,
-        next_step,
-        nodes=nodes,
-        about=display_id,
+        kind, key.domain, subject, severity, since_ms, message, next_step, nodes=nodes, about=display_id
     )
     return CheckResult((condition,))
 

@@ -58,20 +58,14 @@ def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Selects the autonomous, disconnected and stuck nodes in a batch, for grouped attention items."""
     since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.reconnect_stuck_after_s
     yield GroupMembers(NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms)
-    yield GroupMembers(
-        NODE_DISCONNECTED, fleet.any_of("mode", Mode.DISCONNECTED), since_ms, Severity.HIGH
-    )
+    yield GroupMembers(NODE_DISCONNECTED, fleet.any_of("mode", Mode.DISCONNECTED), since_ms, Severity.HIGH)
     is_reconnecting = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
-    yield GroupMembers(
-        NODE_RECONNECT_STUCK, fleet.has_lasted(is_reconnecting, since_ms, limit_s), since_ms
-    )
+    yield GroupMembers(NODE_RECONNECT_STUCK, fleet.has_lasted(is_reconnecting, since_ms, limit_s), since_ms)
 
 
 @node_check(
     stages=IN_SERVICE,
-    candidates=lambda fleet: fleet.any_of(
-        "mode", Mode.AUTONOMOUS, Mode.DISCONNECTED, Mode.RETURNING, Mode.REPLAYING
-    ),
+    candidates=lambda fleet: fleet.any_of("mode", Mode.AUTONOMOUS, Mode.DISCONNECTED, Mode.RETURNING, Mode.REPLAYING),
     members=_members_by_mode,
     ignores=MEASUREMENTS_AND_POLICIES,
 )
@@ -79,29 +73,19 @@ def check_mode(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node is offline or is taking too long to reconnect."""
     link, since_ms = node.value_with_time(LINK_STATE, "since")
     backlog, limit_s = link.backlog_messages, node.limits.reconnect_stuck_after_s
-    backlog_note = (
-        f"; {backlog} report{'' if backlog == 1 else 's'} queued on the node" if backlog else ""
-    )
+    backlog_note = f"; {backlog} report{'' if backlog == 1 else 's'} queued on the node" if backlog else ""
     reason = ", ".join(filter(None, (link.reason, link.evidence))) or "no reason was recorded"
     mode: int = link.mode
     relay = link.relay and f"nodes/{link.relay}"
     if mode == Mode.AUTONOMOUS:
         message = f"offline and running autonomously: {reason}{backlog_note}"
-        yield replace(
-            node.condition(NODE_AUTONOMOUS, since_ms, message, _get_history_command(node)),
-            relay=relay,
-        )
+        yield replace(node.condition(NODE_AUTONOMOUS, since_ms, message, _get_history_command(node)), relay=relay)
     elif mode == Mode.DISCONNECTED:
         message = f"disconnected: {reason}{backlog_note}"
         next_step = _get_history_command(node)
-        yield replace(
-            node.condition(NODE_DISCONNECTED, since_ms, message, next_step, Severity.HIGH),
-            relay=relay,
-        )
+        yield replace(node.condition(NODE_DISCONNECTED, since_ms, message, next_step, Severity.HIGH), relay=relay)
     elif mode in (Mode.RETURNING, Mode.REPLAYING) and node.has_lasted(since_ms, limit_s):
-        message = (
-            f"{Mode(mode).name} for longer than {format_exact_duration(limit_s)}{backlog_note}"
-        )
+        message = f"{Mode(mode).name} for longer than {format_exact_duration(limit_s)}{backlog_note}"
         yield node.condition(NODE_RECONNECT_STUCK, since_ms, message, extent=float(max(1, backlog)))
 
 

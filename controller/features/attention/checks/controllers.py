@@ -6,11 +6,7 @@ import math
 from collections.abc import Iterable
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.state_check import (
-    CheckContext,
-    Tracker,
-    domain_check,
-)
+from controller.features.attention.state_check import CheckContext, Tracker, domain_check
 from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
@@ -106,10 +102,7 @@ def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> Check
     """Checks whether a downstream manual link is overdue."""
     state_view, state = context.state_view, committed_state(context.state_view)
     air_gap = Freshness(
-        state,
-        context.own_domain,
-        context.now_ms,
-        historical_state=None if state_view is state else state_view,
+        state, context.own_domain, context.now_ms, historical_state=None if state_view is state else state_view
     ).find_air_gap(hop.domain)
     recheck_ms = context.now_ms + RECOUNT_INTERVAL_MS
     if air_gap is None or air_gap.hop != hop:
@@ -173,16 +166,12 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     if write is None:
         return CheckResult()
     remedy = "it is replaced"
-    next_step = (
-        f"souverixctl create token {record.parent} --child {domain} --replace --reason revoked"
-    )
+    next_step = f"souverixctl create token {record.parent} --child {domain} --replace --reason revoked"
     if next(state.keys.unrevoked_keys(domain, state.authority), None):
         remedy = "its replacement, which has a new key, has synced over the network or by bundle"
         next_step = "souverixctl get peers"
     elif command := find_command_to_unblock_grants(state, domain):
-        remedy += (
-            ". Key grants are waiting for an authority transfer, so first repeat it if it was lost"
-        )
+        remedy += ". Key grants are waiting for an authority transfer, so first repeat it if it was lost"
         next_step = command
     if record.controller in state.authority.list_upstream_controllers(state.controller):
         remedy += f"; {VOIDED_REVOCATION_ADVICE}"
@@ -234,9 +223,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     severity, consequence = Severity.LOW, "The controller recovers missing events from its peers"
     next_step = f"souverixctl get conflicts --domain {domain} --open"
     if is_recovering_leaf:
-        consequence += (
-            ". Granting access and renewing user certificates require the restore proof until "
-        )
+        consequence += ". Granting access and renewing user certificates require the restore proof until "
         if record is not None and record.parent:
             consequence += "it has caught up with its parent, or "
         else:
@@ -367,16 +354,12 @@ def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> 
     return all(event.SerializeToString() in events for event in other.events)
 
 
-def _build_drop_condition(
-    context: CheckContext, domain: str, write: Write[facts_pb2.DroppedEvents]
-) -> Condition:
+def _build_drop_condition(context: CheckContext, domain: str, write: Write[facts_pb2.DroppedEvents]) -> Condition:
     """Describes a controller's report of dropped or voided events."""
     drop_record = write.body()
     event_list = ""
     if is_named := may_name_events(context.state_view, domain, drop_record):
-        event_list = ": " + "; ".join(
-            map(format_dropped_event, drop_record.events[:MAX_LISTED_DROPS])
-        )
+        event_list = ": " + "; ".join(map(format_dropped_event, drop_record.events[:MAX_LISTED_DROPS]))
         event_list += "; …" if drop_record.count > MAX_LISTED_DROPS else ""
     severity, count = Severity.HIGH, format_dropped_count(drop_record)
     if drop_record.voided:

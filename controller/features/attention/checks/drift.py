@@ -126,9 +126,7 @@ COMPONENT_GUARDED = AttentionKind(
 def check_guarded(node: CheckedNode) -> Iterator[Condition]:
     """Reports components that are omitted from the node's spec because changing them would be unsafe."""
     if guarded_entries := sorted(node.drift.guarded.items()):
-        message = "; ".join(
-            f"{name} was left unchanged: {reason}" for name, reason in guarded_entries
-        )
+        message = "; ".join(f"{name} was left unchanged: {reason}" for name, reason in guarded_entries)
         yield node.condition(COMPONENT_GUARDED, node.now_ms, message, f"get drift {node.subject}")
 
 
@@ -143,8 +141,7 @@ UPDATE_FAILED = AttentionKind(
 @node_check(
     stages=OPERATING_STAGES,
     candidates=lambda fleet: (
-        fleet.column("update_stuck")
-        | (fleet.column("update_unsuccessful") & _has_assigned_drift(fleet))
+        fleet.column("update_stuck") | (fleet.column("update_unsuccessful") & _has_assigned_drift(fleet))
     ),
 )
 def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
@@ -160,16 +157,13 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
         (component.name, last_update)
         for component in node.report.components
         for last_update in component.updates[:1]
-        if last_update.state in reportable_states
-        and not _is_release_rejected(component, last_update)
+        if last_update.state in reportable_states and not _is_release_rejected(component, last_update)
     ]
     if not failures:
         return
     component, update = max(failures, key=lambda failure: failure[1].state == stuck)
     is_version_change = update.version not in ("", update.previous_version)
-    target = (
-        f"version {update.version}" if is_version_change else "the desired configuration or files"
-    )
+    target = f"version {update.version}" if is_version_change else "the desired configuration or files"
     message = f"{component} {UNSUCCESSFUL_STATES[update.state].format(target)}"
     message += f": {update.reason}" if update.reason else ""
     # The node's clock may be wrong, so cap this at the time the report took effect.
@@ -179,9 +173,7 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     yield node.condition(UPDATE_FAILED, since_ms, message, severity=severity)
 
 
-def _is_release_rejected(
-    component: node_pb2.ComponentState, update: node_pb2.ComponentUpdate
-) -> bool:
+def _is_release_rejected(component: node_pb2.ComponentState, update: node_pb2.ComponentUpdate) -> bool:
     """Returns whether the update failed because the node rejected the release, which is reported separately."""
     rejection = component.verification.rejected
     is_failed = update.state == node_pb2.UPDATE_STATE_FAILED
@@ -199,10 +191,7 @@ WAIVER_EXPIRING = AttentionKind(
 @node_check(stages=IN_SERVICE, candidates=lambda fleet: fleet.column("drift_waived") > 0)
 def check_waivers(node: CheckedNode) -> Iterator[Condition]:
     """Warns about the next waiver to expire, considering only waivers that still cover drift."""
-    waivers = [
-        (waiver.expire_time.ToMilliseconds(), waiver.field, waiver.reason)
-        for _, waiver in node.drift.waived
-    ]
+    waivers = [(waiver.expire_time.ToMilliseconds(), waiver.field, waiver.reason) for _, waiver in node.drift.waived]
     if not waivers:
         return
     (expire_ms, field, reason), notice_s = min(waivers), node.limits.waiver_notice_s

@@ -41,21 +41,14 @@ def _unhealthy_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Vectorized equivalent of `check_health`."""
     has_failed = fleet.any_of("health", node_pb2.RUNTIME_HEALTH_FAILED)
     # The columns do not record when a node entered DEGRADED, so those nodes need a full check.
-    since_ms = np.where(
-        fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase),
-        NEVER,
-        fleet.column("report_ms"),
-    )
-    yield GroupMembers(
-        NODE_UNHEALTHY, True, since_ms, np.where(has_failed, Severity.HIGH, Severity.MEDIUM)
-    )
+    since_ms = np.where(fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase), NEVER, fleet.column("report_ms"))
+    yield GroupMembers(NODE_UNHEALTHY, True, since_ms, np.where(has_failed, Severity.HIGH, Severity.MEDIUM))
 
 
 @node_check(
     stages=OPERATING_STAGES,
     candidates=lambda fleet: (
-        fleet.any_of("health", *_UNHEALTHY_STATES)
-        | fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase)
+        fleet.any_of("health", *_UNHEALTHY_STATES) | fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase)
     ),
     members=_unhealthy_members,
     # The item keeps its first-seen time, so a newer report does not change it.
@@ -64,10 +57,7 @@ def _unhealthy_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
 def check_health(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node reports itself as unhealthy or is in the DEGRADED lifecycle phase."""
     runtime = node.report.runtime
-    reports_unhealthy, is_degraded = (
-        runtime.health in _UNHEALTHY_STATES,
-        node.stage is LifecycleStage.DEGRADED,
-    )
+    reports_unhealthy, is_degraded = (runtime.health in _UNHEALTHY_STATES, node.stage is LifecycleStage.DEGRADED)
     if not (reports_unhealthy or is_degraded):
         return
     has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED
@@ -98,14 +88,9 @@ def _clock_skew_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Vectorized equivalent of `check_clock`."""
     # The column is rounded away from zero, so nodes within a second of the limit need a full check.
     ahead_s, limits = fleet.column("clock_ahead_s"), fleet.limits
-    is_clearly_skewed = (ahead_s >= limits.node_clock_ahead_s + 1) | (
-        ahead_s <= -limits.node_clock_behind_s - 1
-    )
+    is_clearly_skewed = (ahead_s >= limits.node_clock_ahead_s + 1) | (ahead_s <= -limits.node_clock_behind_s - 1)
     yield GroupMembers(
-        NODE_CLOCK_SKEW,
-        True,
-        np.where(is_clearly_skewed, fleet.column("report_ms"), NEVER),
-        Severity.LOW,
+        NODE_CLOCK_SKEW, True, np.where(is_clearly_skewed, fleet.column("report_ms"), NEVER), Severity.LOW
     )
 
 
@@ -142,9 +127,7 @@ NODE_REPORTS_DROPPED = AttentionKind(
 def check_dropped_reports(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether any of a node's reports were recently dropped or sanitized."""
     dropped_reports = node.value(DROPPED_REPORTS)
-    if dropped_reports is None or node.has_lasted(
-        dropped_reports.last_time.ToMilliseconds(), DROPPED_REPORTS_WINDOW_S
-    ):
+    if dropped_reports is None or node.has_lasted(dropped_reports.last_time.ToMilliseconds(), DROPPED_REPORTS_WINDOW_S):
         return
     counts = {
         "dropped by the rate limit": dropped_reports.over_budget,

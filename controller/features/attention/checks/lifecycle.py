@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.node_check import (
-    DECOMMISSIONING,
-    MEASUREMENTS_AND_POLICIES,
-    CheckedNode,
-    node_check,
-)
+from controller.features.attention.node_check import DECOMMISSIONING, MEASUREMENTS_AND_POLICIES, CheckedNode, node_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage
 from controller.fleet.state_view import optional_ms
@@ -52,9 +47,7 @@ MAINTENANCE_OVERDUE = AttentionKind(
 
 @node_check(
     stages=MAINTENANCE,
-    candidates=lambda fleet: fleet.any_of(
-        "recorded_phase", *(stage.phase for stage in MAINTENANCE)
-    ),
+    candidates=lambda fleet: fleet.any_of("recorded_phase", *(stage.phase for stage in MAINTENANCE)),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
@@ -106,9 +99,7 @@ DECOMMISSION_STUCK = AttentionKind(
 
 @node_check(
     stages=DECOMMISSIONING,
-    candidates=lambda fleet: fleet.any_of(
-        "recorded_phase", *(stage.phase for stage in DECOMMISSIONING)
-    ),
+    candidates=lambda fleet: fleet.any_of("recorded_phase", *(stage.phase for stage in DECOMMISSIONING)),
     ignores=MEASUREMENTS_AND_POLICIES,
 )
 def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:

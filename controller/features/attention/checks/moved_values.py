@@ -13,12 +13,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
 from federation.state.applied import AppliedCommit
-from federation.state.copies import (
-    find_void_copies,
-    is_user_declared,
-    iter_subjects_with_copies,
-    may_have_copies,
-)
+from federation.state.copies import find_void_copies, is_user_declared, iter_subjects_with_copies, may_have_copies
 from federation.state.state import FederationState
 from federation.writes.placement import find_rejected_writes, get_arrival_ms
 from souverix.v1 import attention_pb2
@@ -102,8 +97,7 @@ def _check_rejected_writes(context: CheckContext, domain: str, subject: str) -> 
     for key, write in find_rejected_writes(state, subject):
         arrival_ms = get_arrival_ms(state, key.domain, write)
         is_repeated = any(
-            hlc_to_ms(value.stamp) > arrival_ms
-            for value in state.siblings(Key(domain, subject, key.aspect))
+            hlc_to_ms(value.stamp) > arrival_ms for value in state.siblings(Key(domain, subject, key.aspect))
         )
         moved_to = find_node_placement(state, subject, lived_in=key.domain)
         if arrival_ms > window_start_ms and not is_repeated and moved_to == placement:

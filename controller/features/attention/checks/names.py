@@ -7,21 +7,10 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    exists,
-    find_node_placement,
-    is_retired,
-)
+from controller.fleet.state_view import StateView, committed_state, exists, find_node_placement, is_retired
 from federation.events import aspects
 from federation.state.applied import AppliedCommit
-from federation.state.name_collisions import (
-    COLLECTION,
-    collision_key,
-    find_domains_with_collision,
-    is_declined,
-)
+from federation.state.name_collisions import COLLECTION, collision_key, find_domains_with_collision, is_declined
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2
 
@@ -39,9 +28,7 @@ class NameCollisionTracker(Tracker):
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields "{domain}/{subject}" for each ID collision that a commit may have changed."""
-        for key in applied.select_keys(
-            aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT
-        ):
+        for key in applied.select_keys(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             for domain in find_domains_with_collision(committed_state(self.state_view), subject):
                 yield f"{domain}/{subject}"
@@ -65,9 +52,7 @@ class NameCollisionTracker(Tracker):
         return check_collision(self.state_view, context.own_domain, domain, subject)
 
 
-def check_collision(
-    state_view: StateView, own_domain: str, domain: str, subject: str
-) -> CheckResult:
+def check_collision(state_view: StateView, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Checks whether `domain` has recorded an ID collision for `subject` ("domains/{id}" or "nodes/{id}")."""
     collision: facts_pb2.NameCollision | None = collision_key(domain, subject).read(state_view)
     if collision is None or is_retired(state_view, domain):
@@ -75,9 +60,7 @@ def check_collision(
     if subject.startswith("nodes/"):
         condition = _build_node_collision_condition(state_view, domain, subject, collision)
     else:
-        condition = _build_domain_collision_condition(
-            state_view, own_domain, domain, subject, collision
-        )
+        condition = _build_domain_collision_condition(state_view, own_domain, domain, subject, collision)
     return CheckResult((condition,) if condition is not None else ())
 
 
@@ -106,11 +89,7 @@ def _build_node_collision_condition(
 
 
 def _build_domain_collision_condition(
-    state_view: StateView,
-    own_domain: str,
-    link_domain: str,
-    subject: str,
-    collision: facts_pb2.NameCollision,
+    state_view: StateView, own_domain: str, link_domain: str, subject: str, collision: facts_pb2.NameCollision
 ) -> Condition | None:
     """Builds the condition for a duplicate domain or controller ID, or returns None if it no longer applies."""
     state, domain = committed_state(state_view), subject.partition("/")[2]
@@ -129,11 +108,7 @@ def _build_domain_collision_condition(
     elif collision.given_up or (is_downstream and not exists_in_subtree):
         return None
     else:
-        duplicate_id = (
-            f"{collision.controller} of this domain's controller"
-            if collision.controller
-            else domain
-        )
+        duplicate_id = f"{collision.controller} of this domain's controller" if collision.controller else domain
         if collision.controller:
             remedy = f"set up a controller with a new ID, {remedy}"
         message = (

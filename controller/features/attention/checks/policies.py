@@ -29,13 +29,7 @@ from controller.fleet.revisions.history import (
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.state_view import (
-    StateView,
-    committed_state,
-    get_authority_table,
-    is_retired,
-    summarize_names,
-)
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, is_retired, summarize_names
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
@@ -90,16 +84,10 @@ class PolicyTracker(Tracker):
         tree, state = get_authority_table(self.state_view), committed_state(self.state_view)
         changed_domains = {key.domain for key in applied.select_keys(DOMAIN_SPEC)}
         sources = self._policies_in(tree.list_related(changed_domains | applied.authority_domains))
-        for owner, policy in dict.fromkeys(
-            filter(None, map(get_policy_for_key, applied.non_node_keys()))
-        ):
-            if owner in tree.records and owner in state.domains_of_subject.get(
-                f"policies/{policy}", ()
-            ):
+        for owner, policy in dict.fromkeys(filter(None, map(get_policy_for_key, applied.non_node_keys()))):
+            if owner in tree.records and owner in state.domains_of_subject.get(f"policies/{policy}", ()):
                 sources.append(f"{owner}/{policy}")
-        for domain in tree.list_related(
-            {key.domain for key in applied.select_keys(*REVISION_ASPECTS)}
-        ):
+        for domain in tree.list_related({key.domain for key in applied.select_keys(*REVISION_ASPECTS)}):
             sources += sorted(self._zone_patches.get(domain, ()))
         return sources
 
@@ -122,9 +110,7 @@ class PolicyTracker(Tracker):
             return CheckResult()
         # A disconnected zone knows about its own abort before the policy's domain does.
         is_inherited = owner in path_to(state_view, context.own_domain)
-        history = read_policy_history(
-            state_view, owner, policy, context.own_domain if is_inherited else owner
-        )
+        history = read_policy_history(state_view, owner, policy, context.own_domain if is_inherited else owner)
         if _is_zone_patch(state_view, history):
             self._zone_patches.setdefault(owner, set()).add(source)
         elif owner in self._zone_patches:
@@ -145,22 +131,15 @@ def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
         since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
-        yield _build_policy_condition(
-            POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status"
-        )
+        yield _build_policy_condition(POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status")
 
 
-def _check_local_pauses(
-    state_view: StateView, history: PolicyHistory, own_domain: str
-) -> Iterator[Condition]:
+def _check_local_pauses(state_view: StateView, history: PolicyHistory, own_domain: str) -> Iterator[Condition]:
     """Reports an enforced policy that users have paused in other subtrees than the one that contains `own_domain`.
 
     The item belongs to the policy's domain, so that those users cannot snooze it.
     """
-    run, own_path = (
-        DomainRun(history.owner, history.owner, history.subject),
-        path_to(state_view, own_domain),
-    )
+    run, own_path = (DomainRun(history.owner, history.owner, history.subject), path_to(state_view, own_domain))
     stops = [
         stop
         for stop, revision in iter_local_stops(state_view, run)
@@ -175,27 +154,21 @@ def _check_local_pauses(
         "not get the enforced revision; ask that administrator to resume it"
     )
     since_ms = min(stop.time.ToMilliseconds() for stop in stops)
-    yield _build_policy_condition(
-        ENFORCED_POLICY_PAUSED, history, Severity.HIGH, since_ms, message, "rollout status"
-    )
+    yield _build_policy_condition(ENFORCED_POLICY_PAUSED, history, Severity.HIGH, since_ms, message, "rollout status")
 
 
 def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
     """Reports secrets that the target revision reverts to an already replaced value, as after an undo or abort."""
     if history.current is None or history.target is None:
         return
-    if restored_secrets := find_replaced_secrets(
-        history, set(iter_spec_secrets(history.target.spec))
-    ):
+    if restored_secrets := find_replaced_secrets(history, set(iter_spec_secrets(history.target.spec))):
         since_ms = max(restored_secrets.values())
         message = (
             f"revision {history.target.id} delivers an earlier value of "
             f"{summarize_names(sorted(restored_secrets), MAX_LISTED_SECRETS)}; set a new value if the earlier "
             "value must no longer be used"
         )
-        yield _build_policy_condition(
-            SECRET_RESTORED, history, Severity.HIGH, since_ms, message, "rollout history"
-        )
+        yield _build_policy_condition(SECRET_RESTORED, history, Severity.HIGH, since_ms, message, "rollout history")
 
 
 def _is_zone_patch(state_view: StateView, history: PolicyHistory) -> bool:
@@ -216,13 +189,10 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
     ancestors = path_to(state_view, history.owner)[:-1]
     # Skip revisions that were already stable when the patch was written, because it overrides them deliberately.
     stable_since_ms = {
-        inherited_history.name: max(
-            inherited_history.stable.time_ms, inherited_history.stable.stable_ms or 0
-        )
+        inherited_history.name: max(inherited_history.stable.time_ms, inherited_history.stable.stable_ms or 0)
         for domain in ancestors
         for inherited_history in histories_in(state_view, domain, history.owner)
-        if inherited_history.stable
-        and inherited_history.stable.id not in current.record.inherited_revisions
+        if inherited_history.stable and inherited_history.stable.id not in current.record.inherited_revisions
     }
     if not stable_since_ms:
         return
@@ -233,9 +203,7 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
     )
     since_ms = current.time_ms
     for field, version in versions.items():
-        declaring_policies = [
-            policy for policy in other_policies if field in get_declared_versions(policy.spec)
-        ]
+        declaring_policies = [policy for policy in other_policies if field in get_declared_versions(policy.spec)]
         inherited_ms = [
             stable_since_ms[other_history.name]
             for other_history in declaring_policies
@@ -243,13 +211,8 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
         ]
         if not inherited_ms:
             return
-        versions_without_patch = _get_effective_versions(
-            declaring_policies, spec.tags, field.component
-        )
-        if not all(
-            fallback == version or is_downgrade(fallback, version)
-            for fallback in versions_without_patch
-        ):
+        versions_without_patch = _get_effective_versions(declaring_policies, spec.tags, field.component)
+        if not all(fallback == version or is_downgrade(fallback, version) for fallback in versions_without_patch):
             return
         since_ms = max(since_ms, *inherited_ms)
     version_list = ", ".join(f"{field.component} {version}" for field, version in versions.items())
@@ -257,14 +220,10 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
         f"the inherited policies now provide at least {version_list}; delete this policy to use the "
         "inherited versions again"
     )
-    yield _build_policy_condition(
-        ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy"
-    )
+    yield _build_policy_condition(ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy")
 
 
-def _get_effective_versions(
-    policies: Sequence[PolicyAtRevision], tags: Iterable[str], component: str
-) -> Iterator[str]:
+def _get_effective_versions(policies: Sequence[PolicyAtRevision], tags: Iterable[str], component: str) -> Iterator[str]:
     """For each policy, yields the merged component version for a node that has both `tags` and that policy's tags."""
     for policy in policies:
         node_tags = {*tags, *policy.spec.tags}
@@ -275,12 +234,7 @@ def _get_effective_versions(
 
 
 def _build_policy_condition(
-    kind: AttentionKind,
-    history: PolicyHistory,
-    severity: Severity,
-    since_ms: int,
-    message: str,
-    command: str,
+    kind: AttentionKind, history: PolicyHistory, severity: Severity, since_ms: int, message: str, command: str
 ) -> Condition:
     next_step = f"souverixctl {command} {history.owner}/{history.policy}"
     return Condition(kind, history.owner, history.subject, severity, since_ms, message, next_step)

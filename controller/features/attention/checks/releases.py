@@ -5,24 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.node_check import (
-    CheckedNode,
-    node_check,
-)
+from controller.features.attention.node_check import CheckedNode, node_check
 from controller.features.attention.state_check import CheckContext, Tracker, subject_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.state_view import (
-    committed_state,
-    get_authority_table,
-    is_retired,
-    optional_ms,
-)
-from controller.fleet.supply.missing_content import (
-    describe_missing,
-    missing_content,
-    upload_command,
-)
+from controller.fleet.state_view import committed_state, get_authority_table, is_retired, optional_ms
+from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import ARTIFACT, EXISTENCE, RELEASE_CLAIM
 from federation.state.applied import AppliedCommit
@@ -45,11 +33,7 @@ RELEASE_REJECTED = AttentionKind(
 def check_rejected_release(node: CheckedNode) -> Iterator[Condition]:
     """Reports the release that the node rejected most recently."""
     rejections = [
-        (
-            optional_ms(state.verification.rejected, "reject_time") or 0,
-            state.name,
-            state.verification.rejected,
-        )
+        (optional_ms(state.verification.rejected, "reject_time") or 0, state.name, state.verification.rejected)
         for state in node.report.components
         if state.verification.HasField("rejected")
     ]
@@ -78,13 +62,9 @@ class HeldBackArtifactTracker(Tracker):
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the domains whose artifacts a commit may have affected."""
         keys = applied.select_keys(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
-        changed_domains = {
-            key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
-        }
+        changed_domains = {key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))}
         table = get_authority_table(self.state_view)
-        return self._find_domains_with_artifacts(
-            table.list_related(changed_domains | applied.authority_domains)
-        )
+        return self._find_domains_with_artifacts(table.list_related(changed_domains | applied.authority_domains))
 
     def all_sources(self, context: CheckContext) -> Iterable[str]:
         """Returns all domains that have artifacts."""

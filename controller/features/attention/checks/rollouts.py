@@ -54,9 +54,7 @@ class BlockedRolloutTracker(Tracker):
         _, owner, subject = name.split("/", 2)
         state_view, run = context.state_view, DomainRun(domain, owner, subject)
         record = run.key_in(domain).read(state_view)
-        is_deleted = is_retired(state_view, domain) or (
-            run.is_job and not exists(state_view, owner, subject)
-        )
+        is_deleted = is_retired(state_view, domain) or (run.is_job and not exists(state_view, owner, subject))
         if record is None or not record.is_stalled or is_deleted:
             return CheckResult()
         share_id = run.id if run.is_owner else f"{owner}.{run.id}"

@@ -19,42 +19,22 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attestation.policy import resolve_attestation_policy
-from controller.fleet.attestation.record import (
-    evaluate_integrity,
-    format_findings,
-    get_recorded_integrity,
-)
+from controller.fleet.attestation.record import evaluate_integrity, format_findings, get_recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.state_view import StateView, get_effective_ms, get_subject_domains
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
-from controller.fleet.supply.installed import (
-    InstalledComponent,
-    list_installed_components,
-    verify_component,
-)
+from controller.fleet.supply.installed import InstalledComponent, list_installed_components, verify_component
 from controller.fleet.trust_score import TrustConcern
 from controller.fleet.twin.component_views import PRIMARY_COMPONENT
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
-from federation.events.aspects import (
-    ATTESTATION,
-    INVENTORY,
-    NODE_SPEC,
-    PLACEMENT,
-    RECONNECT_INCIDENT,
-)
+from federation.events.aspects import ATTESTATION, INVENTORY, NODE_SPEC, PLACEMENT, RECONNECT_INCIDENT
 from federation.events.identifiers import Key
 from souverix.formatting import enum_name
-from souverix.v1 import (
-    artifact_pb2,
-    attention_pb2,
-    attestation_pb2,
-    reconnect_pb2,
-    supply_chain_pb2,
-)
+from souverix.v1 import artifact_pb2, attention_pb2, attestation_pb2, reconnect_pb2, supply_chain_pb2
 
 NODE_CLAIMED_TWICE = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLAIMED_TWICE,
@@ -69,14 +49,9 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether two domains claim a node. The item's start time is the time of the later claim."""
     if not node.located_node.placement.disputed:
         return
-    keys = (
-        Key(domain, node.subject, PLACEMENT)
-        for domain in get_subject_domains(node.facts, node.subject)
-    )
+    keys = (Key(domain, node.subject, PLACEMENT) for domain in get_subject_domains(node.facts, node.subject))
     claims_ms = [
-        get_effective_ms(node.facts, key, write)
-        for key in keys
-        if (write := node.facts.winner(key)) is not None
+        get_effective_ms(node.facts, key, write) for key in keys if (write := node.facts.winner(key)) is not None
     ]
     message = "claimed by two domains: two controllers moved the node while they were disconnected from each other"
     since_ms = max(claims_ms, default=0)
@@ -139,9 +114,7 @@ SUPPLY_CHAIN_VIOLATION = AttentionKind(
 
 def _has_supply_policy(fleet: NodeBatch) -> Mask:
     enforcement_mode = AdmissionPolicy(fleet.facts, fleet.now_ms).mode
-    return fleet.where(
-        lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF, "domain"
-    )
+    return fleet.where(lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF, "domain")
 
 
 def _describe_running_violation(
@@ -171,18 +144,13 @@ def _violating_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Vectorized equivalent of `check_supply_chain`."""
     policy = AdmissionPolicy(fleet.facts, fleet.now_ms)
     is_running = fleet.where(partial(_describe_running_violation, policy), "domain", "installed")
-    is_desired = fleet.where(
-        partial(_describe_desired_violation, policy), "domain", "target_versions"
-    )
+    is_desired = fleet.where(partial(_describe_desired_violation, policy), "domain", "target_versions")
     severity = np.where(is_running, Severity.HIGH, Severity.MEDIUM)
     yield GroupMembers(SUPPLY_CHAIN_VIOLATION, is_running | is_desired, fleet.now_ms, severity)
 
 
 @node_check(
-    stages=IN_SERVICE,
-    candidates=_has_supply_policy,
-    members=_violating_members,
-    ignores=NodeChange.MEASUREMENTS,
+    stages=IN_SERVICE, candidates=_has_supply_policy, members=_violating_members, ignores=NodeChange.MEASUREMENTS
 )
 def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     """Reports unverified software. The severity is higher if the software is already running."""
@@ -194,21 +162,14 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         (governed_field.component, version)
         for governed_field, version in get_declared_versions(effective_state.desired).items()
     )
-    running_violation = _describe_running_violation(
-        supply_policy, domain, list_installed_components(node.report)
-    )
+    running_violation = _describe_running_violation(supply_policy, domain, list_installed_components(node.report))
     desired_violation = _describe_desired_violation(supply_policy, domain, declared_versions)
     parts = [f"running software: {running_violation}"] * bool(running_violation) + [
         f"desired software: {desired_violation}"
     ] * bool(desired_violation)
     if parts:
-        message, severity = (
-            "; ".join(parts),
-            Severity.HIGH if running_violation else Severity.MEDIUM,
-        )
-        yield node.condition(
-            SUPPLY_CHAIN_VIOLATION, node.now_ms, message, "get artifacts", severity
-        )
+        message, severity = ("; ".join(parts), Severity.HIGH if running_violation else Severity.MEDIUM)
+        yield node.condition(SUPPLY_CHAIN_VIOLATION, node.now_ms, message, "get artifacts", severity)
 
 
 ATTESTATION_FAILED = AttentionKind(
@@ -244,10 +205,7 @@ def _unverified_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
 
     Nodes with other attestation problems are deferred to `check_attestation`.
     """
-    is_verified, until_ms = (
-        fleet.any_of("integrity", Integrity.VERIFIED),
-        fleet.column("attested_until_ms"),
-    )
+    is_verified, until_ms = (fleet.any_of("integrity", Integrity.VERIFIED), fleet.column("attested_until_ms"))
     has_expired = fleet.has_lasted(is_verified, until_ms, 0)
     yield GroupMembers(ATTESTATION_MISSING, has_expired & fleet.in_stages(IN_SERVICE), until_ms)
     yield GroupMembers(ATTESTATION_FAILED, ~is_verified, NEVER)
@@ -269,9 +227,7 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
         return
     state = evaluate_integrity(attestation, node.now_ms)
     since_time = (
-        attestation.transition_time
-        if state is get_recorded_integrity(attestation)
-        else attestation.expire_time
+        attestation.transition_time if state is get_recorded_integrity(attestation) else attestation.expire_time
     )
     since_ms = since_time.ToMilliseconds()
     if state is Integrity.FAILED:

@@ -8,11 +8,7 @@ from datetime import datetime
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import Cadence, ProbeContext, probe
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from controller.fleet.attention.signals import (
-    CaKeySignal,
-    CertificateSignal,
-    ProviderKeysSignal,
-)
+from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, ProviderKeysSignal
 from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import compute_key_id
 from federation.state.lockout import LOCKOUT_SUFFIX, lockout_message
@@ -39,9 +35,7 @@ def probe_certificates(context: ProbeContext) -> Iterator[Condition]:
 
     This is a slow probe because warnings start hours ahead, and checking 10,000 connections takes several milliseconds.
     """
-    return check_certificates(
-        context.signals.read(CertificateSignal), context.limits, context.now_ms
-    )
+    return check_certificates(context.signals.read(CertificateSignal), context.limits, context.now_ms)
 
 
 def check_certificates(
@@ -49,13 +43,8 @@ def check_certificates(
 ) -> Iterator[Condition]:
     """Yields a condition for each certificate that expires soon or is failing to renew."""
     for certificate in certificates:
-        issued_ms, expiry_ms = (
-            _to_epoch_ms(certificate.issue_time),
-            _to_epoch_ms(certificate.not_after),
-        )
-        notice_ms = min(
-            limits.certificate_notice_s * 1000, (expiry_ms - issued_ms) * RENEWAL_OVERDUE_FRACTION
-        )
+        issued_ms, expiry_ms = (_to_epoch_ms(certificate.issue_time), _to_epoch_ms(certificate.not_after))
+        notice_ms = min(limits.certificate_notice_s * 1000, (expiry_ms - issued_ms) * RENEWAL_OVERDUE_FRACTION)
         due_ms = int(expiry_ms - notice_ms)
         if now_ms < due_ms and not certificate.problem:
             continue
@@ -67,9 +56,7 @@ def check_certificates(
             certificate.subject,
             Severity.CRITICAL if now_ms >= expiry_ms else Severity.HIGH,
             min(due_ms, now_ms),
-            f"{message} and cannot be renewed: {certificate.problem}"
-            if certificate.problem
-            else message,
+            f"{message} and cannot be renewed: {certificate.problem}" if certificate.problem else message,
             certificate.next_step,
             nodes=int(certificate.subject.startswith("nodes/")),
         )
@@ -178,9 +165,7 @@ def probe_provider_keys(context: ProbeContext) -> Iterator[Condition]:
         yield from check_provider_keys(keys, context.controller, context.domain, context.now_ms)
 
 
-def check_provider_keys(
-    keys: ProviderKeysSignal, controller: str, domain: str, now_ms: int
-) -> Iterator[Condition]:
+def check_provider_keys(keys: ProviderKeysSignal, controller: str, domain: str, now_ms: int) -> Iterator[Condition]:
     """Yields a condition if the OIDC provider keys may be out of date.
 
     Anyone can send a token with an unknown key ID, so such tokens are ignored if the keys were fetched successfully.
@@ -193,9 +178,7 @@ def check_provider_keys(
     """
     if keys.problem:
         verb = "fetched" if keys.is_fetched else "read"
-        effect = (
-            "tokens are being rejected" if keys.rejects_tokens else "the cached keys remain in use"
-        )
+        effect = "tokens are being rejected" if keys.rejects_tokens else "the cached keys remain in use"
         message = f"the OIDC provider keys cannot be {verb}, and {effect}: {keys.problem}"
         severity = Severity.HIGH if keys.rejects_tokens else Severity.LOW
     elif keys.rejects_tokens and not keys.is_fetched:
@@ -228,9 +211,7 @@ def probe_root(context: ProbeContext) -> Iterator[Condition]:
     return check_root(context.replica.state, context.controller, context.domain, context.now_ms)
 
 
-def check_root(
-    state: FederationState, controller: str, domain: str, now_ms: int
-) -> Iterator[Condition]:
+def check_root(state: FederationState, controller: str, domain: str, now_ms: int) -> Iterator[Condition]:
     """Yields a condition if the configured root signing key has been superseded.
 
     Args:

@@ -37,13 +37,9 @@ def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
 
     def condition(kind: AttentionKind, severity: Severity, message: str) -> Condition:
         subject, next_step = f"controllers/{context.controller}", "souverixctl get feeds"
-        return Condition(
-            kind, context.domain, subject, severity, context.now_ms, message, next_step
-        )
+        return Condition(kind, context.domain, subject, severity, context.now_ms, message, next_step)
 
-    if stale_feeds := [
-        feed for feed in context.signals.read(StaleFeedSignal) if feed.day or feed.is_needed
-    ]:
+    if stale_feeds := [feed for feed in context.signals.read(StaleFeedSignal) if feed.day or feed.is_needed]:
         feed_list = ", ".join(
             f"{ecosystem} has no data after {content_date}"
             if content_date

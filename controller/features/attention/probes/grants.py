@@ -70,22 +70,16 @@ def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
         )
     for controller, (cause, next_step) in causes.items():
         subject = f"controllers/{controller}"
-        yield Condition(
-            CHILD_UNKNOWN, context.domain, subject, Severity.HIGH, context.now_ms, cause, next_step
-        )
+        yield Condition(CHILD_UNKNOWN, context.domain, subject, Severity.HIGH, context.now_ms, cause, next_step)
 
 
 @probe(leader_only=True)
 def probe_rejected_grants(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition for each air-gapped child whose grant was rejected."""
-    return check_rejected_grants(
-        context.replica.state, context.domain, context.signals, context.now_ms
-    )
+    return check_rejected_grants(context.replica.state, context.domain, context.signals, context.now_ms)
 
 
-def check_rejected_grants(
-    state: FederationState, domain: str, signals: Signals, now_ms: int
-) -> Iterator[Condition]:
+def check_rejected_grants(state: FederationState, domain: str, signals: Signals, now_ms: int) -> Iterator[Condition]:
     """Reports each `RejectedGrant` signal of the controller of `domain`, until the claimed domain is known."""
     for child, reason in signals.read(RejectedGrant):
         if state.authority.get_record(child) is None:
@@ -103,14 +97,10 @@ def check_rejected_grants(
 @probe(leader_only=True)
 def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition while the parent rejects this controller as unknown, or its grant is overdue."""
-    return check_unknown_to_parent(
-        context.replica.state, context.domain, context.signals, context.now_ms
-    )
+    return check_unknown_to_parent(context.replica.state, context.domain, context.signals, context.now_ms)
 
 
-def check_unknown_to_parent(
-    state: FederationState, domain: str, signals: Signals, now_ms: int
-) -> Iterator[Condition]:
+def check_unknown_to_parent(state: FederationState, domain: str, signals: Signals, now_ms: int) -> Iterator[Condition]:
     """Reports each `UnknownToParent` signal of the controller of `domain`."""
     for signal in signals.read(UnknownToParent):
         yield Condition(
@@ -146,10 +136,7 @@ def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
             "key. Sync with the parent, or import a new bundle. If the grant is still missing, create a "
             "replacement token at the parent, and join again"
         )
-        next_step = (
-            f"souverixctl create token {record.parent} --child {context.domain} --replace "
-            "--reason grant-lost"
-        )
+        next_step = f"souverixctl create token {record.parent} --child {context.domain} --replace --reason grant-lost"
     yield Condition(
         SIGNING_KEY_INACTIVE,
         context.domain,

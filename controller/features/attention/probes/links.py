@@ -50,49 +50,29 @@ def probe_peers(context: ProbeContext) -> Iterator[Condition]:
     """Checks each peer that has an active sync session."""
     for peer_status in context.peers():
         if peer_status.phase is SyncPhase.SYNCING:
-            lag = (
-                (peer_status.debt.behind_ms, peer_status.debt.events)
-                if peer_status.debt is not None
-                else (0, 0)
-            )
+            lag = (peer_status.debt.behind_ms, peer_status.debt.events) if peer_status.debt is not None else (0, 0)
             # Lag is expected between scheduled syncs.
             lag = lag if peer_status.next_sync_ms is None else (0, 0)
             peer = PeerSignals(peer_status.controller, *lag, peer_status.skew_ms)
             yield from check_peer(peer, context.domain, context.limits, context.now_ms)
 
 
-def check_peer(
-    peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: int
-) -> Iterator[Condition]:
+def check_peer(peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: int) -> Iterator[Condition]:
     """Yields conditions in `domain` if a peer's replication lag or clock skew exceeds `limits`."""
     subject, severity = f"controllers/{peer.controller}", Severity.MEDIUM
     behind_s = peer.behind_ms / 1000
     if peer.events >= limits.controller_backlog or behind_s >= limits.controller_behind_s:
         message = "the peer is connected but has fallen far behind in acknowledging events"
         backlog_ratio = peer.events / max(1, limits.controller_backlog)
-        extent = quantize_extent(
-            max(backlog_ratio, behind_s / max(1.0, limits.controller_behind_s))
-        )
+        extent = quantize_extent(max(backlog_ratio, behind_s / max(1.0, limits.controller_behind_s)))
         since_ms = now_ms - peer.behind_ms
-        yield Condition(
-            CONTROLLER_SYNC_DEBT,
-            domain,
-            subject,
-            severity,
-            since_ms,
-            message,
-            _GET_PEERS_COMMAND,
-            extent,
-        )
+        yield Condition(CONTROLLER_SYNC_DEBT, domain, subject, severity, since_ms, message, _GET_PEERS_COMMAND, extent)
     if peer.skew_ms is not None and abs(peer.skew_ms) > limits.controller_clock_skew_s * 1000:
         direction = "ahead of" if peer.skew_ms > 0 else "behind"
         message = (
-            f"the peer's clock is more than {limits.controller_clock_skew_s:g}s {direction} this "
-            "controller's clock"
+            f"the peer's clock is more than {limits.controller_clock_skew_s:g}s {direction} this controller's clock"
         )
-        yield Condition(
-            CONTROLLER_CLOCK_SKEW, domain, subject, severity, now_ms, message, _GET_PEERS_COMMAND
-        )
+        yield Condition(CONTROLLER_CLOCK_SKEW, domain, subject, severity, now_ms, message, _GET_PEERS_COMMAND)
 
 
 CHILD_LIMIT = AttentionKind(
@@ -125,9 +105,7 @@ def probe_child_limits(context: ProbeContext) -> Iterator[Condition]:
     for peer_status in context.peers():
         if peer_status.uses:
             used_fraction = max(usage.used / usage.limit for usage in peer_status.uses)
-            signal = LimitSignal(
-                peer_status.domain, used_fraction, tuple(wait.reason for wait in peer_status.waits)
-            )
+            signal = LimitSignal(peer_status.domain, used_fraction, tuple(wait.reason for wait in peer_status.waits))
             yield from check_limits(signal, context.domain, context.now_ms)
 
 
@@ -139,9 +117,7 @@ def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Cond
         message = f"the child is being throttled and is queueing its remaining data: {reasons}"
     elif signal.used_fraction >= LIMIT_WARNING_FRACTION:
         severity = Severity.MEDIUM
-        message = (
-            f"the child has used more than {LIMIT_WARNING_FRACTION:.0%} of its daily sync limit"
-        )
+        message = f"the child has used more than {LIMIT_WARNING_FRACTION:.0%} of its daily sync limit"
     else:
         return
     subject = f"domains/{signal.child}"

@@ -58,15 +58,11 @@ def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
     return check_retirement(context.replica.state, context.domain, context.signals, context.now_ms)
 
 
-def check_retirement(
-    state: FederationState, domain: str, signals: Signals, now_ms: int
-) -> Iterator[Condition]:
+def check_retirement(state: FederationState, domain: str, signals: Signals, now_ms: int) -> Iterator[Condition]:
     """Reports the retirement of `domain`, which this controller serves."""
     messages = [notice.message for notice in signals.read(RetirementNotice)]
     if (retirement := find_retirement(state, domain)) is not None:
-        messages.append(
-            f"domain {retirement.domain} was retired by {retirement.principal} ({retirement.reason})"
-        )
+        messages.append(f"domain {retirement.domain} was retired by {retirement.principal} ({retirement.reason})")
     if messages:
         yield Condition(
             DOMAIN_RETIRED,

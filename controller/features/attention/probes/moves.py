@@ -24,13 +24,7 @@ from federation.state.moves import (
     stream_name,
 )
 from federation.state.state import FederationState
-from federation.writes.moves import (
-    COPYING_PHASES,
-    OPEN_PHASES,
-    MovePhase,
-    coordinated_moves,
-    has_revoked_key,
-)
+from federation.writes.moves import COPYING_PHASES, OPEN_PHASES, MovePhase, coordinated_moves, has_revoked_key
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import attention_pb2
 
@@ -104,15 +98,7 @@ def check_progress(state: FederationState, move: DomainMove, now_ms: int) -> Ite
     else:
         message += "cancel the move"
         next_step = f"souverixctl federation move {move.source} --cancel"
-    yield Condition(
-        MOVE_STALLED,
-        move.ancestor,
-        f"domains/{move.source}",
-        Severity.HIGH,
-        start_ms,
-        message,
-        next_step,
-    )
+    yield Condition(MOVE_STALLED, move.ancestor, f"domains/{move.source}", Severity.HIGH, start_ms, message, next_step)
 
 
 def check_abandoned_sources(state: FederationState) -> Iterator[Condition]:
@@ -128,9 +114,7 @@ def check_abandoned_sources(state: FederationState) -> Iterator[Condition]:
                 continue
             closed = {
                 stream_name(stream.origin, stream.lane): end.last_sequence
-                for stream, end in index_stream_ends(
-                    record.controller, reply.body().closed.ends
-                ).items()
+                for stream, end in index_stream_ends(record.controller, reply.body().closed.ends).items()
                 if stream.domain == domain
             }
             closed[stream_name(reply.origin, Lane.CONTROL)] = reply.sequence

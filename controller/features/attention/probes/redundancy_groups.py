@@ -90,8 +90,7 @@ def _check_blocked(context: ProbeContext, group: Group) -> Condition | None:
     blocked_nodes = [
         node
         for node in sorted(status.domains)
-        if sum(_is_lasting(why, context.now_ms) for why in status.find_blockers(node).values())
-        >= rule.max_unavailable
+        if sum(_is_lasting(why, context.now_ms) for why in status.find_blockers(node).values()) >= rule.max_unavailable
     ]
     if not blocked_nodes:
         return None
@@ -116,9 +115,7 @@ def _is_lasting(why: Unavailability, now_ms: int) -> bool:
     return not why.is_change or why.start_ms is None or abs(now_ms - why.start_ms) >= SLOW_CHANGE_MS
 
 
-def _build_condition(
-    context: ProbeContext, kind: AttentionKind, group: Group, domain: str, message: str
-) -> Condition:
+def _build_condition(context: ProbeContext, kind: AttentionKind, group: Group, domain: str, message: str) -> Condition:
     node_filter = shlex.quote(f'labels.{group.rule.label} = "{group.name}"')
     return Condition(
         kind,

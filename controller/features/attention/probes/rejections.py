@@ -48,13 +48,7 @@ def probe_stray_agents(context: ProbeContext) -> Iterator[Condition]:
             )
             next_step = f"souverixctl get node {node}"
         yield Condition(
-            STRAY_AGENT,
-            context.domain,
-            f"agents/{node}",
-            Severity.MEDIUM,
-            context.now_ms,
-            message,
-            next_step,
+            STRAY_AGENT, context.domain, f"agents/{node}", Severity.MEDIUM, context.now_ms, message, next_step
         )
 
 

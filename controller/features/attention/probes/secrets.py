@@ -75,9 +75,7 @@ def probe_exposed_secrets(context: ProbeContext) -> Iterator[Condition | None]:
         yield from _build_exposure_conditions(context, domain, exposed)
 
 
-def _build_exposure_conditions(
-    context: ProbeContext, domain: str, exposed: Sequence[Secret]
-) -> Iterator[Condition]:
+def _build_exposure_conditions(context: ProbeContext, domain: str, exposed: Sequence[Secret]) -> Iterator[Condition]:
     state = context.replica.state
     fields_in_use = {(secret.resource, secret.field) for secret in exposed if not secret.removed}
     removed_fields = {(secret.resource, secret.field) for secret in exposed} - fields_in_use

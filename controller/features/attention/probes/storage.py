@@ -52,20 +52,13 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
     """Checks the free space in the data directory and in the event log's store."""
     storage = context.replica.log_storage
     store = storage.store if storage else None
-    log_status = (
-        store.unwritable_reason if store else "",
-        storage.used_fraction if storage else 0.0,
-    )
+    log_status = (store.unwritable_reason if store else "", storage.used_fraction if storage else 0.0)
     if store is not None:
         assumed_quota_gib = context.replica.config.log.assumed_quota_gib
-        yield from check_quota(
-            context.controller, context.domain, store, assumed_quota_gib, context.now_ms
-        )
+        yield from check_quota(context.controller, context.domain, store, assumed_quota_gib, context.now_ms)
     with contextlib.suppress(OSError):
         space = get_disk_space(context.replica.config.controller.data_dir)
-        disk = DiskSignal(
-            space.free_bytes, space.total_bytes, space.unwritable_reason(), *log_status
-        )
+        disk = DiskSignal(space.free_bytes, space.total_bytes, space.unwritable_reason(), *log_status)
         yield from check_disk(context.controller, context.domain, disk, context.now_ms)
 
 
@@ -173,9 +166,7 @@ def probe_backups(context: ProbeContext) -> Iterator[Condition]:
         yield from check_backups(context.controller, context.domain, backups, context.now_ms)
 
 
-def check_backups(
-    controller: str, domain: str, backups: BackupSignal, now_ms: int
-) -> Iterator[Condition]:
+def check_backups(controller: str, domain: str, backups: BackupSignal, now_ms: int) -> Iterator[Condition]:
     """Yields a condition if the last backup failed or the next backup is overdue.
 
     Args:

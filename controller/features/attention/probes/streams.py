@@ -42,9 +42,7 @@ def probe_streams(context: ProbeContext) -> Iterator[Condition]:
     return check_streams(context.replica.state, context.domain, context.limits, context.now_ms)
 
 
-def check_streams(
-    state: FederationState, domain: str, limits: AttentionLimits, now_ms: int
-) -> Iterator[Condition]:
+def check_streams(state: FederationState, domain: str, limits: AttentionLimits, now_ms: int) -> Iterator[Condition]:
     """Reports event streams that are quarantined, have rejected batches, or are waiting for a key or grant.
 
     Args:
@@ -61,8 +59,7 @@ def check_streams(
             progress = StreamState(0, b"")
         # The events of a revoked controller need no decision, and are reported as voided.
         rejected_count = sum(
-            not run.discarded and run.reason != STREAM_SEALED
-            for run in state.evidence.get(stream, {}).values()
+            not run.discarded and run.reason != STREAM_SEALED for run in state.evidence.get(stream, {}).values()
         )
         is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):
@@ -77,9 +74,7 @@ def check_streams(
         first_unapplied_ms = progress.index.commit_time_ms(progress.applied + 1)
         if is_quarantined:
             last_received_ms = progress.index.commit_time_ms(progress.received)
-            reason = (
-                progress.quarantine_reason or "batches were rejected and are retained as evidence"
-            )
+            reason = progress.quarantine_reason or "batches were rejected and are retained as evidence"
             if reason == KEY_SUPERSEDED:
                 reason += "; if a restore lost the batches before a key change, confirm who wrote them and accept them"
             yield Condition(
@@ -95,16 +90,12 @@ def check_streams(
         elif first_unapplied_ms is not None and now_ms - first_unapplied_ms >= grace_period_ms:
             message = f"{description} cannot be applied yet: {progress.waiting_reason}"
             if (record := find_missing_transfer(state, stream)) is not None:
-                message += (
-                    f"; a transfer of {record.domain} is missing, so repeat it if it was lost"
-                )
+                message += f"; a transfer of {record.domain} is missing, so repeat it if it was lost"
                 next_step = format_transfer_command(record)
             elif state.authority.get_path(stream.domain) is None:
                 message += "; if a restore or revocation removed the domain, create it again"
             elif progress.waiting_reason in (KEY_UNKNOWN, KEY_NOT_VALID):
-                message += (
-                    "; if the key grant was lost, confirm who wrote the batches and accept them"
-                )
+                message += "; if the key grant was lost, confirm who wrote the batches and accept them"
             kind, severity = STREAM_WAITING, Severity.MEDIUM
             if progress.waiting_reason == CONTEXT_UNKNOWN:
                 severity = Severity.HIGH

@@ -13,21 +13,10 @@ from controller.features.peers.event_log.query import LogQuery, get_required_rol
 from controller.features.peers.event_log.scan import Cursor, LogScan, find_entry
 from controller.fleet.state_view import optional_ms
 from controller.rpc.history import HistoryReader
-from controller.rpc.paging import (
-    PageBudget,
-    build_invalid_token_error,
-    encode_token,
-    parse_page,
-    query_digest,
-)
+from controller.rpc.paging import PageBudget, build_invalid_token_error, encode_token, parse_page, query_digest
 from controller.rpc.services import ServicePart
 from controller.rpc.token_anchors import TokenAnchors
-from controller.rpc.watches import (
-    BOOKMARK_INTERVAL_S,
-    MAX_WATCH_AGE_S,
-    build_token_expired_error,
-    resume_position,
-)
+from controller.rpc.watches import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, build_token_expired_error, resume_position
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.events.names import parse_event_name
@@ -49,10 +38,7 @@ class EventLogMethods(ServicePart):
         """Returns one event. Raises `InvalidWrite`, `AccessDenied` or `NotFound`."""
         stream, sequence = parse_event_name(request.name)
         self._replica.authorizer.require(
-            get_required_role(stream),
-            "souverix.v1.ControllerService/GetLogEvent",
-            caller,
-            stream.domain,
+            get_required_role(stream), "souverix.v1.ControllerService/GetLogEvent", caller, stream.domain
         )
         entry = await find_entry(self._replica, stream, sequence)
         if entry is None:
@@ -73,9 +59,7 @@ class EventLogMethods(ServicePart):
         if request.page_token:
             token = await anchors.remove(request.page_token, "page_token")
             if token is None:
-                raise InvalidField(
-                    "page_token", "is too old, or the log was restored; retry without the token"
-                )
+                raise InvalidField("page_token", "is too old, or the log was restored; retry without the token")
             request.page_token = token
         page, end_ms = parse_page(request), optional_ms(request, "end_time")
         query = LogQuery(self._replica, request, caller, end_ms)
@@ -101,15 +85,11 @@ class EventLogMethods(ServicePart):
             next_token_s = time.monotonic() + BOOKMARK_INTERVAL_S
             # The first bookmark is due as soon as the watch reaches the end of the log.
             wait_until_s = next_token_s if is_caught_up else 0.0
-            while time.monotonic() < next_token_s and await self._wait_for_commit(
-                scan.cursor.offset, wait_until_s
-            ):
+            while time.monotonic() < next_token_s and await self._wait_for_commit(scan.cursor.offset, wait_until_s):
                 async for entry in iter_in_slices(await scan.read_forward()):
                     if event := query.select(entry):
                         token = encode_token(digest, scan.cursor.after_entry().encode())
-                        yield controller_pb2.WatchLogEventsResponse(
-                            changed=event, resume_token=token
-                        )
+                        yield controller_pb2.WatchLogEventsResponse(changed=event, resume_token=token)
             is_caught_up = scan.cursor.offset == self._state.next_offset
             yield controller_pb2.WatchLogEventsResponse(
                 bookmark=is_caught_up or None,
@@ -134,9 +114,7 @@ class EventLogMethods(ServicePart):
             raise build_invalid_token_error()
         return cursor
 
-    async def _find_watch_start(
-        self, request: controller_pb2.WatchLogEventsRequest, digest: str
-    ) -> Cursor:
+    async def _find_watch_start(self, request: controller_pb2.WatchLogEventsRequest, digest: str) -> Cursor:
         if not request.resume_token:
             return Cursor(await self._find_offset(optional_ms(request, "start_time")))
         cursor = Cursor.parse(resume_position(request.resume_token, digest, str), "resume_token")

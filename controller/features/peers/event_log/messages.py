@@ -28,10 +28,7 @@ from souverix.v1 import event_log_pb2, options_pb2
 MAX_CONTEXT_EVENTS = 256
 
 #: The last name segment of each resource that exists once per domain, by event type. Its subject is the domain.
-SINGLETON_NAMES: dict[str, str] = {
-    ATTESTATION_POLICY: "attestation-policy",
-    SUPPLY_POLICY: "supply-policy",
-}
+SINGLETON_NAMES: dict[str, str] = {ATTESTATION_POLICY: "attestation-policy", SUPPLY_POLICY: "supply-policy"}
 
 _VALUE_FIELDS = event_log_pb2.LogEventValue.DESCRIPTOR.fields_by_name
 
@@ -44,9 +41,7 @@ def decode_entry(state: FederationState, entry: LogEntry) -> Write | None:
         return None
 
 
-def build_log_event(
-    replica: Replica, caller: Caller, entry: LogEntry, write: Write | None
-) -> event_log_pb2.LogEvent:
+def build_log_event(replica: Replica, caller: Caller, entry: LogEntry, write: Write | None) -> event_log_pb2.LogEvent:
     """Builds the message for an entry whose stream the caller may read. `write` is the result of `decode_entry`."""
     stream = entry.stream
     event = event_log_pb2.LogEvent(
@@ -122,9 +117,7 @@ def _set_value(event: event_log_pb2.LogEvent, write: Write) -> None:
     body, value = write.body(), getattr(event.value, write.aspect)
     options: Any = _VALUE_FIELDS[write.aspect].GetOptions()
     withheld_names = options.Extensions[options_pb2.withheld]
-    event.withheld_fields.extend(
-        field.name for field, _ in body.ListFields() if field.name in withheld_names
-    )
+    event.withheld_fields.extend(field.name for field, _ in body.ListFields() if field.name in withheld_names)
     public_fields = {
         field.name: getattr(body, field.name)
         for field in body.DESCRIPTOR.fields

@@ -6,11 +6,7 @@ import math
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.peers.event_log.messages import (
-    SINGLETON_NAMES,
-    build_log_event,
-    decode_entry,
-)
+from controller.features.peers.event_log.messages import SINGLETON_NAMES, build_log_event, decode_entry
 from controller.features.peers.event_log.scan import LogEntry
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.twin.fields import check_id
@@ -88,7 +84,4 @@ def _parse_resource(name: str) -> tuple[str, str, str]:
                 return domain, subject, ""
         case _ if not name or audit_resource_name("any", name) == name:
             return "", name, ""
-    raise InvalidField(
-        "resource",
-        "must be a full name, such as nodes/ID, commands/ID or domains/DOMAIN/policies/ID",
-    )
+    raise InvalidField("resource", "must be a full name, such as nodes/ID, commands/ID or domains/DOMAIN/policies/ID")

@@ -51,9 +51,7 @@ def _predict_command(
     return _describe(command.action, f"command {resource.id}", command.nodes, len(command.nodes))
 
 
-async def _predict_job(
-    replica: Replica, after: FederationState, resource: Resource
-) -> plan_pb2.PlannedRestart | None:
+async def _predict_job(replica: Replica, after: FederationState, resource: Resource) -> plan_pb2.PlannedRestart | None:
     domain = resource.get_reader(after.authority, replica.config.controller.domain)
     old, job = (read_job(state, resource.name, domain) for state in (replica.state, after))
     if job is None or not (job.spec.action.HasField("restart") and _is_running(job)):

@@ -8,24 +8,14 @@ from typing import Final
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.audit.changes import Change, changes_between, truncate_value
 from controller.fleet.audit.entries import TRUNCATED, UNAUDITED_ASPECTS, add_changes
-from controller.fleet.revisions.history import (
-    PolicyHistory,
-    Revision,
-    read_policy_history,
-    with_snapshot,
-)
+from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history, with_snapshot
 from controller.fleet.revisions.marks import Marks
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import recorded_verdict
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.resources import KINDS, Resource
-from federation.events.aspects import (
-    ARTIFACT,
-    ARTIFACT_CONTENT,
-    ARTIFACT_VERDICT,
-    EXISTENCE,
-)
+from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, EXISTENCE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.merge import conflicting_writes
@@ -45,8 +35,7 @@ _SKIPPED_ASPECTS: Final = UNAUDITED_ASPECTS | {EXISTENCE, ARTIFACT_VERDICT, ARTI
 
 #: The fields of a new artifact that `BundleRelease` summarizes.
 _SUMMARIZED_FIELDS: Final = tuple(
-    f"{ARTIFACT}.{name}"
-    for name in ("component", "version", "envelopes", "payload_signature", "platforms", "sbom")
+    f"{ARTIFACT}.{name}" for name in ("component", "version", "envelopes", "payload_signature", "platforms", "sbom")
 )
 
 _MACHINES: Final = ("controller:", "node:")
@@ -55,9 +44,7 @@ _MACHINES: Final = ("controller:", "node:")
 class ResourceDiff:
     """One resource in the states `before` and `after` an import, as seen from the importing `domain`."""
 
-    def __init__(
-        self, before: FederationState, after: FederationState, domain: str, resource: Resource
-    ) -> None:
+    def __init__(self, before: FederationState, after: FederationState, domain: str, resource: Resource) -> None:
         self._before, self._after, self._resource = before, after, resource
         self._reader = resource.get_reader(after.authority, domain)
         self._old_values = before.table.peek(*resource)
@@ -138,11 +125,7 @@ class ResourceDiff:
                 yield from declared_changes
                 yield from self._diff_job_rollout()
             case "artifacts" if not self._existed:
-                yield from (
-                    change
-                    for change in declared_changes
-                    if not change[0].startswith(_SUMMARIZED_FIELDS)
-                )
+                yield from (change for change in declared_changes if not change[0].startswith(_SUMMARIZED_FIELDS))
             case "artifacts":
                 yield from declared_changes
                 yield from self._diff_verification()
@@ -201,9 +184,7 @@ class ResourceDiff:
     def _diff_verification(self) -> Iterator[Change]:
         old, new = (
             enum_name(artifact_pb2.VerificationState.DESCRIPTOR, verdict.state) if verdict else ""
-            for verdict in (
-                read_verdict(each, self._resource) for each in (self._before, self._after)
-            )
+            for verdict in (read_verdict(each, self._resource) for each in (self._before, self._after))
         )
         yield from _diff_text("verification", old, new if self._exists else old)
 
@@ -247,8 +228,7 @@ def _get_content(revision: Revision | None) -> policy_pb2.PolicySpec | None:
 def _diff_stops(old: Marks | None, new: Marks | None) -> Iterator[Change]:
     """Yields whether a rollout becomes paused or aborted. The reasons are omitted: they can concern other domains."""
     old_text, new_text = (
-        "" if not (marks and marks.is_paused) else "aborted" if marks.has_abort else "paused"
-        for marks in (old, new)
+        "" if not (marks and marks.is_paused) else "aborted" if marks.has_abort else "paused" for marks in (old, new)
     )
     return _diff_text("rollout.stop", old_text, new_text)
 

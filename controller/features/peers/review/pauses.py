@@ -30,9 +30,7 @@ MAX_LISTED: Final = 1000
 class ImportPauses:
     """The rollouts to pause in `domain`, for an import that takes the state `before` to the scratch state `after`."""
 
-    def __init__(
-        self, before: FederationState, after: FederationState, domain: str, now_ms: int
-    ) -> None:
+    def __init__(self, before: FederationState, after: FederationState, domain: str, now_ms: int) -> None:
         self._before, self._after, self._domain, self._now_ms = before, after, domain, now_ms
         #: The rollouts, in the order in which they would start, with the name of their policy or job.
         self.rollouts: dict[RolloutId, str] = {}
@@ -40,9 +38,7 @@ class ImportPauses:
 
     def observe(self, applied_commit: AppliedCommit) -> None:
         """Adds the rollouts that could start after a commit of the dry run."""
-        resources = {
-            find_resource(key.domain, key.subject) for key in applied_commit.non_node_keys()
-        }
+        resources = {find_resource(key.domain, key.subject) for key in applied_commit.non_node_keys()}
         if applied_commit.authority_changed:
             resources |= find_relinked(self._before, self._after, self._domain)
         for resource in sorted(resources):
@@ -67,19 +63,9 @@ class ImportPauses:
         """Drafts the pause of one of `rollouts` on behalf of `user`."""
         now_ms = self._now_ms
         if rollout.owner != self._domain:
-            stop_locally(
-                state_view,
-                write,
-                rollout,
-                self._domain,
-                principal=user,
-                reason=REASON,
-                now_ms=now_ms,
-            )
+            stop_locally(state_view, write, rollout, self._domain, principal=user, reason=REASON, now_ms=now_ms)
             return
-        request = rollout_pb2.ControlRolloutRequest(
-            action=rollout_pb2.ROLLOUT_ACTION_PAUSE, reason=REASON
-        )
+        request = rollout_pb2.ControlRolloutRequest(action=rollout_pb2.ROLLOUT_ACTION_PAUSE, reason=REASON)
         if draft := draft_user_stop(state_view, rollout, request, user, now_ms):
             write(*draft[0], draft[1])
 

@@ -43,17 +43,7 @@ SUBJECTS_PER_SLICE: Final = 1000
 
 #: The collections of an ancestor domain that have no effect on its descendants.
 _UNINHERITED_COLLECTIONS: Final = frozenset(
-    {
-        "attention",
-        "commands",
-        "conflicts",
-        "enrollments",
-        "jobruns",
-        "join-tokens",
-        "nodes",
-        "relationships",
-        "runs",
-    }
+    {"attention", "commands", "conflicts", "enrollments", "jobruns", "join-tokens", "nodes", "relationships", "runs"}
 )
 
 #: Version claims have digests as names. The artifact that makes the claim is listed instead.
@@ -63,9 +53,7 @@ _CLAIMS: Final = "releases"
 class ImportReview:
     """Describes what the volumes in `dry_run` would change on `replica`."""
 
-    def __init__(
-        self, replica: Replica, dry_run: DryRun, payloads: Payloads, find_payload: FindPayload
-    ) -> None:
+    def __init__(self, replica: Replica, dry_run: DryRun, payloads: Payloads, find_payload: FindPayload) -> None:
         self._replica, self._dry_run = replica, dry_run
         self._payloads, self._find_payload = payloads, find_payload
         self._before, self._after = replica.state, dry_run.state
@@ -146,29 +134,21 @@ class ImportReview:
             return True
         if resource.collection == "nodes":
             return self._has_node(resource.subject)
-        if resource.collection == "revocations" and (
-            spec := REVOCATION.read(self._after, *resource)
-        ):
+        if resource.collection == "revocations" and (spec := REVOCATION.read(self._after, *resource)):
             kind, _, name = (spec.certificates.identity.principal or spec.principal).partition(":")
             return kind != "node" or self._has_node(f"nodes/{name}")
         return resource.collection not in _UNINHERITED_COLLECTIONS
 
     def _has_node(self, subject: str) -> bool:
         """Returns whether a node belongs or has belonged to this controller's subtree."""
-        return any(
-            map(self._dry_run.is_in_subtree, self._after.domains_of_subject.get(subject, ()))
-        )
+        return any(map(self._dry_run.is_in_subtree, self._after.domains_of_subject.get(subject, ())))
 
     async def _try_list(self, resource: Resource, principals: set[str]) -> bool:
         """Lists a resource. Returns False if it has only bookkeeping changes, or if its kind is at the limit."""
-        is_foreign_node = resource.collection == "nodes" and not self._dry_run.is_in_subtree(
-            resource.domain
-        )
+        is_foreign_node = resource.collection == "nodes" and not self._dry_run.is_in_subtree(resource.domain)
         if is_foreign_node or resource.collection == _CLAIMS:
             return False
-        change = ResourceDiff(self._before, self._after, self._domain, resource).describe(
-            principals
-        )
+        change = ResourceDiff(self._before, self._after, self._domain, resource).describe(principals)
         if change is None:
             return False
         # Conflicts have a second allowance, because they replace local edits.
@@ -191,9 +171,7 @@ class ImportReview:
                 del change.fields[index:]
                 return
 
-    async def _describe_release(
-        self, artifact: Resource, release: controller_pb2.BundleRelease
-    ) -> None:
+    async def _describe_release(self, artifact: Resource, release: controller_pb2.BundleRelease) -> None:
         if (spec := ARTIFACT.read(self._after, *artifact)) is None:
             return
         release.component, release.version = map(truncate_value, (spec.component, spec.version))
@@ -208,12 +186,9 @@ class ImportReview:
 
     async def _add_revisions(self, resources: Iterable[Resource]) -> None:
         histories = {
-            resource.name: read_policy_history(
-                self._after, resource.domain, resource.id, self._domain
-            )
+            resource.name: read_policy_history(self._after, resource.domain, resource.id, self._domain)
             for resource in resources
-            if resource.collection == "policies"
-            and self._after.authority.is_within(self._domain, resource.domain)
+            if resource.collection == "policies" and self._after.authority.is_within(self._domain, resource.domain)
         }
         index = ReleaseIndex(self._after)
         listed_names = {change.name for change in self._preview.changes}
@@ -226,9 +201,7 @@ class ImportReview:
             if history.is_staged or history.awaits_approval or delivered.earlier_releases:
                 self._preview.revisions.append(delivered)
 
-    def _iter_new_artifacts(
-        self, index: ReleaseIndex, history: PolicyHistory, revision_id: str
-    ) -> Iterator[Resource]:
+    def _iter_new_artifacts(self, index: ReleaseIndex, history: PolicyHistory, revision_id: str) -> Iterator[Resource]:
         """Yields the artifacts of the versions that a revision declares, and that the domain does not get already."""
         before = read_policy_history(self._before, history.owner, history.policy, self._domain)
         old_versions = _get_versions(find_site_revision(before).revision)
@@ -243,8 +216,7 @@ class ImportReview:
                 "also reverts their changes, which are not listed"
             )
         waiting_count = sum(
-            self._after.received(stream)
-            - max(self._after.streams[stream].applied, self._before.received(stream))
+            self._after.received(stream) - max(self._after.streams[stream].applied, self._before.received(stream))
             for stream in self._after.blocked
         )
         if waiting_count > 0:

@@ -63,10 +63,7 @@ async def predict_restarts(
 
 
 async def _predict_updates(
-    replica: Replica,
-    after: FederationState,
-    changed: Collection[Resource],
-    find_payload: FindPayload,
+    replica: Replica, after: FederationState, changed: Collection[Resource], find_payload: FindPayload
 ) -> tuple[list[plan_pb2.PlannedRestart], list[str]]:
     """Returns the restarts that follow from changes to the nodes' specs, and warnings about those changes."""
     before, nodes, domain = replica.state, replica.nodes, replica.config.controller.domain
@@ -118,10 +115,7 @@ async def _predict_updates(
         plan.add_installations(node, update, rows)
         warnings.update(dict.fromkeys(update.warnings(), len(rows)))
 
-    lines = [
-        f"{format_count(count, 'node')}: {warning}"
-        for warning, count in warnings.most_common(MAX_WARNINGS)
-    ]
+    lines = [f"{format_count(count, 'node')}: {warning}" for warning, count in warnings.most_common(MAX_WARNINGS)]
     if (omitted_count := len(warnings) - MAX_WARNINGS) > 0:
         lines.append(f"{format_count(omitted_count, 'more warning')} omitted")
     if unexamined_count:
@@ -134,7 +128,5 @@ def _find_targets(node: AssignedNode, policies: Collection[str]) -> dict[str, st
     return {
         name: target.id
         for name, history in node.assignments.staged.items()
-        if name in policies
-        and not node.holds_target(name)
-        and (target := find_site_revision(history).revision)
+        if name in policies and not node.holds_target(name) and (target := find_site_revision(history).revision)
     }

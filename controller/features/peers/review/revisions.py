@@ -15,9 +15,7 @@ MAX_POLICIES: Final = 100
 MAX_VERSIONS: Final = 10
 
 
-def list_delivered_revisions(
-    histories: Iterable[PolicyHistory],
-) -> list[controller_pb2.DeliveredRevision]:
+def list_delivered_revisions(histories: Iterable[PolicyHistory]) -> list[controller_pb2.DeliveredRevision]:
     """Returns the revision that a domain gets of each policy. Policies with a withheld revision come first.
 
     Read `histories` for the receiving domain. Policies whose deletion has finished are skipped.
@@ -30,9 +28,7 @@ def list_delivered_revisions(
 def _describe(history: PolicyHistory) -> controller_pb2.DeliveredRevision:
     revision, withheld, reason = find_site_revision(history)
     delivered = controller_pb2.DeliveredRevision(
-        policy=history.name,
-        withheld_revision=withheld.id if withheld else "",
-        withheld_reason=reason,
+        policy=history.name, withheld_revision=withheld.id if withheld else "", withheld_reason=reason
     )
     if revision is not None:
         delivered.revision = revision.id

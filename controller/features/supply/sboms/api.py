@@ -11,18 +11,10 @@ from typing import Final
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.supply.sboms.exposure import (
-    EXPOSURES_BY_RANK,
-    NEVER,
-    RANK,
-    DocumentRanks,
-    Ranks,
-)
+from controller.features.supply.sboms.exposure import EXPOSURES_BY_RANK, NEVER, RANK, DocumentRanks, Ranks
 from controller.features.supply.sboms.index import LiveSboms
 from controller.features.supply.sboms.lineage import sbom_history
-from controller.features.supply.sboms.purls import (
-    Package,
-)
+from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import Sbom, SbomClaim, SbomReference
 from controller.features.supply.sboms.store import PackageMatches
@@ -83,8 +75,7 @@ class SbomQueries(ServicePart):
             as_of_time=get_current_freshness(self._replica).find_oldest_as_of_time(domains),
         )
         exposures = (
-            self._build_node_exposure(row, EXPOSURES_BY_RANK[node_ranks.item(row)], matches, ranks)
-            for row in rows
+            self._build_node_exposure(row, EXPOSURES_BY_RANK[node_ranks.item(row)], matches, ranks) for row in rows
         )
         reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
@@ -100,10 +91,7 @@ class SbomQueries(ServicePart):
             check_digest(request.compare_with, "compare_with")
         await self._replica.nodes.catch_up()
         located_node = require_node(self._state, subject)
-        lineage = (
-            NODE_SBOM.read(self._state, located_node.placement.domain, subject)
-            or facts_pb2.NodeSbom()
-        )
+        lineage = NODE_SBOM.read(self._state, located_node.placement.domain, subject) or facts_pb2.NodeSbom()
         reply = artifact_pb2.GetSbomLineageResponse(
             versions=lineage.versions,
             releases=lineage.releases,
@@ -116,14 +104,10 @@ class SbomQueries(ServicePart):
                 field="component",
                 subject=subject,
             )
-        requested_versions = [
-            version for version in versions if version.digest == request.compare_with
-        ]
+        requested_versions = [version for version in versions if version.digest == request.compare_with]
         if request.compare_with and not requested_versions:
             raise InvalidWrite(
-                f"{request.compare_with} is not in the SBOM history of {subject}",
-                field="compare_with",
-                subject=subject,
+                f"{request.compare_with} is not in the SBOM history of {subject}", field="compare_with", subject=subject
             )
         if baselines := requested_versions or versions[1:]:
             new_sbom = await self._load_sbom(located_node, versions[0])
@@ -134,25 +118,15 @@ class SbomQueries(ServicePart):
         return reply
 
     def _build_node_exposure(
-        self,
-        row: int,
-        exposure: artifact_pb2.Exposure,
-        matches: PackageMatches,
-        ranks: DocumentRanks,
+        self, row: int, exposure: artifact_pb2.Exposure, matches: PackageMatches, ranks: DocumentRanks
     ) -> artifact_pb2.NodeExposure:
         columns, sboms = self._replica.nodes.columns, self._sboms
         domain = columns.values["domain"].values[int(columns.column("domain")[row])]
-        node = artifact_pb2.NodeExposure(
-            node=columns.ids.get_id(row), domain=domain, exposure=exposure
-        )
+        node = artifact_pb2.NodeExposure(node=columns.ids.get_id(row), domain=domain, exposure=exposure)
 
-        def add_component(
-            document: int, digest: str, component: str = "", artifact: str = ""
-        ) -> None:
+        def add_component(document: int, digest: str, component: str = "", artifact: str = "") -> None:
             is_indexed = 0 <= document < matches.documents
-            purls = {
-                match.purl for match in matches.versions if is_indexed and match.is_in(document)
-            }
+            purls = {match.purl for match in matches.versions if is_indexed and match.is_in(document)}
             node.components.add(
                 component=component,
                 exposure=ranks.exposure(document),
@@ -168,15 +142,8 @@ class SbomQueries(ServicePart):
         add_component(sboms.nodes.host_document(row), node.sbom_digest)
         for running in sboms.running_components(row):
             sbom = running.release.sbom
-            add_component(
-                running.number,
-                sbom.digest if sbom else "",
-                running.component,
-                running.release.artifact,
-            )
-        node.purls.extend(
-            sorted({purl for component in node.components for purl in component.purls})[:MAX_PURLS]
-        )
+            add_component(running.number, sbom.digest if sbom else "", running.component, running.release.artifact)
+        node.purls.extend(sorted({purl for component in node.components for purl in component.purls})[:MAX_PURLS])
         return node
 
     def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
@@ -187,9 +154,7 @@ class SbomQueries(ServicePart):
             if release.sbom is None or newest_digests != [release.sbom.digest]:
                 yield component
 
-    async def _load_sbom(
-        self, located_node: LocatedNode, version: artifact_pb2.SbomVersion
-    ) -> Sbom | None:
+    async def _load_sbom(self, located_node: LocatedNode, version: artifact_pb2.SbomVersion) -> Sbom | None:
         """Loads an SBOM from a node's history, or returns None if it is unavailable.
 
         A release SBOM is available while an artifact references it. A previous host SBOM is available only if it
@@ -200,12 +165,7 @@ class SbomQueries(ServicePart):
             # Ignore the recorded artifact name: a child writes the history, and could point to another domain's
             # artifact.
             path = self._state.authority.get_path(domain) or ()
-            sbom = next(
-                filter(
-                    None, (find_declared_sbom(self._state, ancestor, digest) for ancestor in path)
-                ),
-                None,
-            )
+            sbom = next(filter(None, (find_declared_sbom(self._state, ancestor, digest) for ancestor in path)), None)
             return await self._sboms.load_release_sbom(sbom) if sbom is not None else None
         claim = self._sboms.host_sbom(located_node.subject)
         if claim is None or claim.digest != digest:
@@ -216,9 +176,7 @@ class SbomQueries(ServicePart):
 def count_nodes_by_exposure(result: Ranks) -> artifact_pb2.ExposureCounts:
     """Counts nodes by exposure. The message has one field per `Exposure` value."""
     counts = {
-        artifact_pb2.Exposure.Name(exposure).removeprefix("EXPOSURE_").lower(): int(
-            np.count_nonzero(result == rank)
-        )
+        artifact_pb2.Exposure.Name(exposure).removeprefix("EXPOSURE_").lower(): int(np.count_nonzero(result == rank))
         for exposure, rank in RANK.items()
     }
     return artifact_pb2.ExposureCounts(nodes=sum(counts.values()), **counts)

@@ -24,20 +24,13 @@ def find_dependents(
         edges: (dependent, dependency) pairs of references. References that are not in `instances` are unknown users.
     """
     counts = Counter(reference for reference, _ in instances)
-    packages = {
-        reference: package
-        for reference, package in instances
-        if reference and counts[reference] == 1
-    }
+    packages = {reference: package for reference, package in instances if reference and counts[reference] == 1}
     parents = defaultdict[str, set[str]](set)
     for parent, child in edges:
         if parent != child and child in packages:
             parents[child].add(parent)
     roots = set[_Node]()
-    dependents, dependencies = (
-        defaultdict[_Node, set[_Node]](set),
-        defaultdict[_Node, set[_Node]](set),
-    )
+    dependents, dependencies = (defaultdict[_Node, set[_Node]](set), defaultdict[_Node, set[_Node]](set))
     for reference, package in instances:
         if not parents[reference] or not parents[reference] <= packages.keys():
             roots.add(package)
@@ -46,15 +39,10 @@ def find_dependents(
             dependents[package].add(packages[parent])
             dependencies[packages[parent]].add(package)
     # The users of a dependency cycle that no root leads to are unknown.
-    return {
-        package: dependents[package]
-        for package in find_reachable(roots, dependencies.__getitem__) - roots
-    }
+    return {package: dependents[package] for package in find_reachable(roots, dependencies.__getitem__) - roots}
 
 
-def find_reachable(
-    starts: Iterable[_Node], get_neighbours: Callable[[_Node], Iterable[_Node]]
-) -> set[_Node]:
+def find_reachable(starts: Iterable[_Node], get_neighbours: Callable[[_Node], Iterable[_Node]]) -> set[_Node]:
     """Returns `starts` and all graph nodes that can be reached from them."""
     reached, stack = set[_Node](), list(starts)
     while stack:

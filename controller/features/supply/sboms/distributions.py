@@ -65,9 +65,7 @@ def distribution_name(name: str) -> str:
 def parse_distribution(text: str) -> str:
     """Extracts the distribution from a string such as "rhel-9.3". Returns "" for "3.19.1" or "bookworm"."""
     text = text.lower()
-    if distribution := next(
-        (word for word in _WORD_PATTERN.findall(text) if word in _CODE_NAMES), ""
-    ):
+    if distribution := next((word for word in _WORD_PATTERN.findall(text) if word in _CODE_NAMES), ""):
         return distribution
     match = _NAME.fullmatch(text)
     return distribution_name(match[1].replace(" ", "-")) if match else ""

@@ -69,9 +69,7 @@ class DocumentRanks:
         ranks = np.maximum(ranks, matches.affected * RANK[artifact_pb2.EXPOSURE_AFFECTED])
         # Documents indexed after the query ran are treated as not read.
         fallbacks = (artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, *_WITHOUT_DOCUMENT)
-        self._ranks: Ranks = np.concatenate(
-            [ranks, [RANK[exposure] for exposure in fallbacks]], dtype=np.int8
-        )
+        self._ranks: Ranks = np.concatenate([ranks, [RANK[exposure] for exposure in fallbacks]], dtype=np.int8)
 
     def lookup(self, documents: npt.NDArray[np.int32]) -> Ranks:
         """Returns the ranks for an array of document numbers or sentinels."""
@@ -165,9 +163,7 @@ class NodeDocuments:
         self._reserve(len(self._columns))
         rows = np.flatnonzero(self._columns.in_domains(domains))
         sets = (self._sets.sets.values[code] for code in np.unique(self._releases[rows]).tolist())
-        document_numbers = np.concatenate(
-            [self._host[rows], *(np.array(members, np.int32) for members in sets)]
-        )
+        document_numbers = np.concatenate([self._host[rows], *(np.array(members, np.int32) for members in sets)])
         return np.compress(document_numbers >= 0, document_numbers)
 
     def oldest_ms(self, ranks: Ranks) -> int | None:

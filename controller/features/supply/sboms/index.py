@@ -21,13 +21,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from controller.features.supply.sboms.exposure import (
-    INVALID,
-    NO_SBOM,
-    NOT_MEASURED,
-    NOT_READ,
-    NodeDocuments,
-)
+from controller.features.supply.sboms.exposure import INVALID, NO_SBOM, NOT_MEASURED, NOT_READ, NodeDocuments
 from controller.features.supply.sboms.lineage import LineageRecorder, SbomObservation
 from controller.features.supply.sboms.pending_nodes import NodeGroup, PendingNodes
 from controller.features.supply.sboms.releases import ReleaseSbom, ReleaseSbomCache
@@ -108,9 +102,7 @@ class RunningComponent(NamedTuple):
 class LiveSboms:
     """A replica's SBOM index. Start `run` as a background task and, on the leader, `lineage.run` too."""
 
-    def __init__(
-        self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path
-    ) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
         self.lineage = LineageRecorder(replica, self._requeue_domains)
         self._replica = replica
@@ -177,17 +169,13 @@ class LiveSboms:
     async def load_host_sbom(self, domain: str, claim: SbomClaim) -> Sbom | None:
         """Loads and parses a host SBOM. Returns None if it is invalid, or is not stored locally for `domain`."""
         content = await self._read_content((domain, claim.reference))
-        parsed_sbom = (
-            await asyncio.to_thread(verify_and_parse, content, claim.digest) if content else None
-        )
+        parsed_sbom = await asyncio.to_thread(verify_and_parse, content, claim.digest) if content else None
         return parsed_sbom if isinstance(parsed_sbom, Sbom) else None
 
     async def load_release_sbom(self, sbom: DeclaredSbom) -> Sbom | None:
         """Loads and parses a release SBOM. Returns None if it is invalid or is not stored locally."""
         content = await self._exchange.read(sbom)
-        parsed_sbom = (
-            await asyncio.to_thread(verify_and_parse, content, sbom.digest) if content else None
-        )
+        parsed_sbom = await asyncio.to_thread(verify_and_parse, content, sbom.digest) if content else None
         return parsed_sbom if isinstance(parsed_sbom, Sbom) else None
 
     async def release_number(self, sbom: DeclaredSbom) -> int:
@@ -209,14 +197,9 @@ class LiveSboms:
     def running_components(self, row: int) -> list[RunningComponent]:
         """Returns the release and SBOM of each component on the node in `row`."""
         domain = self._columns.get_value("domain", row)
-        return [
-            self.resolve_component(domain, installed)
-            for installed in self._columns.get_value("installed", row)
-        ]
+        return [self.resolve_component(domain, installed) for installed in self._columns.get_value("installed", row)]
 
-    def resolve_component(
-        self, domain: str, installed_component: InstalledComponent
-    ) -> RunningComponent:
+    def resolve_component(self, domain: str, installed_component: InstalledComponent) -> RunningComponent:
         """Resolves an installed component to its release and SBOM, as seen from `domain`."""
         release = self._releases.get(domain, installed_component)
         document = self._release_documents.get(release.sbom) if release.sbom else None
@@ -230,9 +213,7 @@ class LiveSboms:
 
     def _on_rows(self, rows: Rows, change: NodeChange) -> None:
         if NodeChange.FACTS in change and self._pending_nodes.add_changed(rows):
-            self.nodes.revision += (
-                1  # A deleted node is not indexed again, but changes results too.
-            )
+            self.nodes.revision += 1  # A deleted node is not indexed again, but changes results too.
             self._queue.scan(self._pending_nodes.pop_groups)
 
     def _requeue_domains(self, domains: set[str]) -> None:
@@ -259,9 +240,7 @@ class LiveSboms:
         """
         domain, host_sbom, document = group.domain, None, None
         if group.blobs_hash and len(rows := group.find_remaining_rows(self._columns)):
-            inventories = read_shared_inventories(
-                self._replica.state, self._columns, domain, rows, group.blobs_hash
-            )
+            inventories = read_shared_inventories(self._replica.state, self._columns, domain, rows, group.blobs_hash)
             if not inventories:
                 return False
             if (host_sbom := find_sbom_claim(inventories[0].body())) is not None:
@@ -276,8 +255,7 @@ class LiveSboms:
                 self._queue.add(HOST_SBOMS_KEY)
         installed = self._columns.column("installed", rows)
         subgroups = [
-            (subgroup, self._columns.get_value("installed", subgroup[0]))
-            for subgroup in split_rows(rows, installed)
+            (subgroup, self._columns.get_value("installed", subgroup[0])) for subgroup in split_rows(rows, installed)
         ]
         async for subgroup, components in iter_in_slices(subgroups):
             # Record both kinds of SBOM without a pause, because a node with only its host SBOM would look unaffected.
@@ -299,9 +277,7 @@ class LiveSboms:
         observations = []
         for component, (_, artifact, version, sbom), document in running_components:
             if sbom is not None and document is not None:
-                observations.append(
-                    SbomObservation(sbom.digest, document, 0, component, artifact, version)
-                )
+                observations.append(SbomObservation(sbom.digest, document, 0, component, artifact, version))
             elif sbom is not None:
                 if sbom not in self._waiting_releases:
                     self._queue.add(sbom)
@@ -373,9 +349,7 @@ class LiveSboms:
         """Returns a document's bytes, None if the domain has not supplied all chunks, or b"" on a read error."""
         domain, reference = claim
         try:
-            if await self._blobs.missing_for_owners(
-                ContentClaim(domain, chunk) for chunk in reference.chunks
-            ):
+            if await self._blobs.missing_for_owners(ContentClaim(domain, chunk) for chunk in reference.chunks):
                 return None
             return await self._blobs.assemble(reference.chunks, MAX_SBOM_BYTES)
         except (BlobStoreError, OSError):
@@ -398,9 +372,7 @@ class LiveSboms:
         """Adds parsed host SBOMs to the index, and requeues the nodes that were waiting for them."""
         content_claims = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(content_claims.values())
-        documents = [
-            (content_claims[claim].digest, parsed_sbom) for claim, parsed_sbom in batch.items()
-        ]
+        documents = [(content_claims[claim].digest, parsed_sbom) for claim, parsed_sbom in batch.items()]
         entries = await self._add(documents)
         for claim, content_claim in content_claims.items():
             if content_claim.digest in entries:

@@ -24,13 +24,9 @@ from controller.features.supply.sboms.version_schemes import SCHEMES
 RUNNING_KERNEL: Final = "souverix:running-kernel"
 
 #: Matches "6.1.0-17-amd64 #1 SMP PREEMPT_DYNAMIC Debian 6.1.69-1 (2023-12-30)". Linux limits both parts to 64 bytes.
-_UNAME: Final = re.compile(
-    r"(?P<release>[!-~]{1,64})(?:.{0,64} Debian (?P<version>[!-~]{1,64}) \()?"
-)
+_UNAME: Final = re.compile(r"(?P<release>[!-~]{1,64})(?:.{0,64} Debian (?P<version>[!-~]{1,64}) \()?")
 
-_KERNEL_CODE: Final = re.compile(
-    r"linux-(image|binary|modules(-extra)?)-(?!.*-(dbg|dbgsym|template)$).+"
-)
+_KERNEL_CODE: Final = re.compile(r"linux-(image|binary|modules(-extra)?)-(?!.*-(dbg|dbgsym|template)$).+")
 _VERSIONED_IMAGE: Final = re.compile(r"linux-image-(unsigned-)?\d+\.\d+\.\d.*")
 #: The kernel images of Armbian, Raspberry Pi OS, NVIDIA Jetson and Proxmox that do not follow Debian's naming scheme.
 _VENDOR_IMAGE: Final = re.compile(
@@ -53,9 +49,7 @@ _PLACEHOLDER_PREFIXES: Final = {"deb": "linux-image-", "rpm": "kernel-"}
 
 #: Headers, tools and documentation of any kernel flavour, such as linux-aws-headers-5.15.0-1051, by package type.
 _BY_PRODUCTS: Final = {
-    "deb": re.compile(
-        r"linux-(.+-)?(headers|tools|buildinfo|source|lib-rust|libc-dev|dbgsym)(-.+)?"
-    ),
+    "deb": re.compile(r"linux-(.+-)?(headers|tools|buildinfo|source|lib-rust|libc-dev|dbgsym)(-.+)?"),
     "rpm": re.compile(r"kernel[\d.]*-(.+-)?(headers|devel|doc|tools|abi|debuginfo)(-.+)?"),
 }
 
@@ -63,9 +57,7 @@ _BY_PRODUCTS: Final = {
 def is_kernel_image(component: SbomComponent) -> bool:
     """Returns whether a component is a Debian or Ubuntu kernel image, as opposed to a metapackage or debug symbols."""
     name = component.package.name
-    return _has_kernel_code(component) and bool(
-        _VERSIONED_IMAGE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name)
-    )
+    return _has_kernel_code(component) and bool(_VERSIONED_IMAGE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name))
 
 
 def is_unpackaged_rpm_kernel(component: SbomComponent) -> bool:
@@ -126,9 +118,7 @@ def _with_unsigned_source(component: SbomComponent) -> SbomComponent:
     return component._replace(source=f"linux{signed[1]}", source_version=component.version)
 
 
-def _find_running_debian(
-    installed: Sequence[SbomComponent], release: str, version: str | None
-) -> list[SbomComponent]:
+def _find_running_debian(installed: Sequence[SbomComponent], release: str, version: str | None) -> list[SbomComponent]:
     """Returns the running kernel's Debian image with its pending version, or an empty list."""
     for image in installed:
         type_, _, name = image.package
@@ -136,9 +126,7 @@ def _find_running_debian(
             # Debian can upgrade a kernel package in place, so the installed version may not be the running version.
             kernel = image._replace(version=version, source_version=version) if version else image
             versions = [
-                other.source_version
-                for other in installed
-                if other.source == kernel.source and is_kernel_image(other)
+                other.source_version for other in installed if other.source == kernel.source and is_kernel_image(other)
             ]
             pending_version = _find_newer_version("deb", kernel.source_version, versions)
             return [kernel._replace(pending_version=pending_version)]
@@ -160,9 +148,7 @@ def _find_running_rpms(installed: Sequence[SbomComponent], release: str) -> list
     for flavour in sorted((name for name in by_flavour if name.endswith(suffix)), key=len):
         packages = by_flavour[flavour]
         if kernels := [
-            package
-            for package in packages
-            if package.version.rpartition(":")[2].lower() == running["version"]
+            package for package in packages if package.version.rpartition(":")[2].lower() == running["version"]
         ]:
             versions = [package.version for package in packages]
             pending_version = _find_newer_version("rpm", kernels[0].version, versions)
@@ -179,9 +165,7 @@ def _build_placeholders(installed: Sequence[SbomComponent], release: str) -> lis
     for type_, prefix in _PLACEHOLDER_PREFIXES.items():
         if sibling := next((entry for entry in installed if entry.package.type == type_), None):
             package = sibling.package._replace(name=prefix + release)
-            placeholders.append(
-                SbomComponent(package, release, package.name, distro_release=sibling.distro_release)
-            )
+            placeholders.append(SbomComponent(package, release, package.name, distro_release=sibling.distro_release))
     return placeholders
 
 

@@ -9,9 +9,7 @@ from typing import Final, NamedTuple
 
 from controller.features.supply.sboms.store import IndexedSbom
 from controller.fleet.state_view import StateView, exists, find_node_placement, timestamp
-from controller.fleet.twin.component_views import (
-    reported_version,
-)
+from controller.fleet.twin.component_views import reported_version
 from controller.readmodel.row_groups import Rows, split_rows
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -93,10 +91,7 @@ class LineageRecorder(Reconciler[str]):
             return False
         subjects = (f"nodes/{nodes.columns.ids.get_id(row)}" for row in rows)
         sample = next(filterfalse(nodes.is_dirty, subjects), None)
-        return (
-            sample is not None
-            and not self._find_unrecorded(StateScan(self.state), sample, observed)[1]
-        )
+        return sample is not None and not self._find_unrecorded(StateScan(self.state), sample, observed)[1]
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Adds a node's newly observed SBOMs to its SBOM history."""
@@ -118,9 +113,7 @@ class LineageRecorder(Reconciler[str]):
         ):
             return "", []
         lineage = NODE_SBOM.read(state_view, placement.domain, subject) or facts_pb2.NodeSbom()
-        return placement.domain, [
-            sbom for sbom in observed if not _matches_latest_entry(lineage, sbom)
-        ]
+        return placement.domain, [sbom for sbom in observed if not _matches_latest_entry(lineage, sbom)]
 
     def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
         domain, new_observations = self._find_unrecorded(proposal, subject, observed)
@@ -130,14 +123,11 @@ class LineageRecorder(Reconciler[str]):
         actual = ACTUAL_STATE.read(proposal, domain, subject)
         spec = NODE_SPEC.read(proposal, domain, subject) or NODE_SPEC.message()
         node_version = reported_version(spec.component_type, actual) if actual is not None else ""
-        new_entries = [
-            _build_history_entry(sbom, node_version, proposal.wall_ms) for sbom in new_observations
-        ]
+        new_entries = [_build_history_entry(sbom, node_version, proposal.wall_ms) for sbom in new_observations]
         lineage = facts_pb2.NodeSbom(
-            versions=[
-                *(entry for entry in new_entries if not entry.component),
-                *previous_lineage.versions,
-            ][:MAX_VERSIONS],
+            versions=[*(entry for entry in new_entries if not entry.component), *previous_lineage.versions][
+                :MAX_VERSIONS
+            ],
             releases=_trim_history(
                 [*(entry for entry in new_entries if entry.component), *previous_lineage.releases],
                 (sbom.component for sbom in observed),
@@ -148,14 +138,10 @@ class LineageRecorder(Reconciler[str]):
 
 def _matches_latest_entry(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
     newest_entries = sbom_history(lineage, observed.component)[:1]
-    return [(entry.digest, entry.artifact) for entry in newest_entries] == [
-        (observed.digest, observed.artifact)
-    ]
+    return [(entry.digest, entry.artifact) for entry in newest_entries] == [(observed.digest, observed.artifact)]
 
 
-def _build_history_entry(
-    observed: SbomObservation, node_version: str, now_ms: int
-) -> artifact_pb2.SbomVersion:
+def _build_history_entry(observed: SbomObservation, node_version: str, now_ms: int) -> artifact_pb2.SbomVersion:
     document = observed.document
     return artifact_pb2.SbomVersion(
         digest=observed.digest,

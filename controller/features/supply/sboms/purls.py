@@ -13,11 +13,7 @@ from typing import Final, NamedTuple
 
 from packageurl import PackageURL
 
-from controller.features.supply.sboms.distributions import (
-    distribution_name,
-    parse_distribution,
-    parse_package_release,
-)
+from controller.features.supply.sboms.distributions import distribution_name, parse_distribution, parse_package_release
 from controller.features.supply.sboms.version_ranges import (
     InvalidRange,
     VersionRange,
@@ -90,15 +86,8 @@ class Purl(NamedTuple):
     def distro_release(self) -> str:
         """The release in the `distro` qualifier. Empty if it is absent or belongs to a different distribution."""
         distribution = self.package.namespace
-        is_same_distribution = distribution and parse_distribution(self.distro) in (
-            "",
-            distribution,
-        )
-        return (
-            parse_package_release(self.distro, self.distro, distribution)
-            if is_same_distribution
-            else ""
-        )
+        is_same_distribution = distribution and parse_distribution(self.distro) in ("", distribution)
+        return parse_package_release(self.distro, self.distro, distribution) if is_same_distribution else ""
 
 
 @functools.lru_cache(PURL_CACHE_SIZE)
@@ -181,9 +170,7 @@ def read_range(text: str, package: Package) -> VersionRange:
         scheme_name, _, constraints = text[len("vers:") :].lower().partition("/")
         constraints, parse = text[len(text) - len(constraints) :], parse_constraints
         if not scheme_name or not constraints:
-            raise InvalidRange(
-                f"{text[:80]!r} is not a valid vers URI; expected a value such as 'vers:deb/<1.2.3'"
-            )
+            raise InvalidRange(f"{text[:80]!r} is not a valid vers URI; expected a value such as 'vers:deb/<1.2.3'")
     if constraints in ("", "*"):
         return every_version(scheme)
     if scheme_name != package.type:

@@ -54,16 +54,11 @@ class ReleaseSbomCache:
         name, event = get_resource_name(domain, subject), write.raw if write is not None else b""
         # Digests appear verbatim in the serialized event.
         stale_keys = [
-            key
-            for key, release in self._cache.items()
-            if release.artifact == name or key[1].digest.encode() in event
+            key for key, release in self._cache.items() if release.artifact == name or key[1].digest.encode() in event
         ]
         for key in stale_keys:
             del self._cache[key]
-        domains, self._evicted_domains = (
-            self._evicted_domains | {key[0] for key in stale_keys},
-            set(),
-        )
+        domains, self._evicted_domains = (self._evicted_domains | {key[0] for key in stale_keys}, set())
         return domains
 
     def invalidate_all(self) -> set[str]:
@@ -79,7 +74,5 @@ class ReleaseSbomCache:
         if release is None:
             return ReleaseSbom()
         declared_in, reference = release.artifact.split("/")[1], release.sbom
-        sbom = (
-            DeclaredSbom.from_reference(declared_in, reference) if reference is not None else None
-        )
+        sbom = DeclaredSbom.from_reference(declared_in, reference) if reference is not None else None
         return ReleaseSbom(artifact=release.artifact, version=release.spec.version, sbom=sbom)

@@ -25,13 +25,7 @@ from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.dependencies import find_dependents
 from controller.features.supply.sboms.distributions import matches_os_name, parse_package_release
 from controller.features.supply.sboms.kernels import RUNNING_KERNEL, resolve_kernels
-from controller.features.supply.sboms.purls import (
-    DISTRIBUTION_TYPES,
-    Purl,
-    read_purl,
-    unidentified_package,
-    with_epoch,
-)
+from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, Purl, read_purl, unidentified_package, with_epoch
 from controller.fleet.supply import content_access
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument, read_json
@@ -124,9 +118,7 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
         # The document's root component is also installed.
         items = [*items, root]
     edges = [
-        (entry["ref"], child)
-        for entry in document.get("dependencies", ())
-        for child in entry.get("dependsOn", ())
+        (entry["ref"], child) for entry in document.get("dependencies", ()) for child in entry.get("dependsOn", ())
     ]
     parent_references, instances = {parent for parent, _ in edges}, []
     for item in items:
@@ -153,8 +145,7 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
     return Sbom(
         document.get("specVersion", ""),
         resolve_kernels(
-            _with_default_sources(components, with_sources - separate_sources),
-            properties.get(RUNNING_KERNEL, [""])[0],
+            _with_default_sources(components, with_sources - separate_sources), properties.get(RUNNING_KERNEL, [""])[0]
         ),
         component_count,
         unidentified_count,
@@ -191,9 +182,7 @@ def _parse_component(item: Mapping[str, Any], system: tuple[str, str]) -> SbomCo
         if purl.package.type in DISTRIBUTION_TYPES:
             source = _parse_source(item, purl, component.version)
             component = SbomComponent(*component[:2], *source, _distro_release(purl, *system))
-    if not component.package.name or not _is_within_name_limit(
-        *component.package, component.source
-    ):
+    if not component.package.name or not _is_within_name_limit(*component.package, component.source):
         return None
     return (
         component
@@ -230,13 +219,8 @@ def _parse_source(item: Mapping[str, Any], purl: Purl, version: str) -> tuple[st
         name, declared_version = map(get_property, _AGENT_SOURCE_PROPERTIES)
     elif get_property(spdx.TRIVY_SOURCE + "Name"):
         name = get_property(spdx.TRIVY_SOURCE + "Name")
-        parts = (
-            get_property(spdx.TRIVY_SOURCE + "Version"),
-            get_property(spdx.TRIVY_SOURCE + "Release"),
-        )
-        declared_version = with_epoch(
-            "-".join(filter(None, parts)), get_property(spdx.TRIVY_SOURCE + "Epoch")
-        )
+        parts = (get_property(spdx.TRIVY_SOURCE + "Version"), get_property(spdx.TRIVY_SOURCE + "Release"))
+        declared_version = with_epoch("-".join(filter(None, parts)), get_property(spdx.TRIVY_SOURCE + "Epoch"))
     return name.lower(), (declared_version or version) if name else ""
 
 
@@ -253,16 +237,13 @@ def _parse_upstream(purl: Purl, version: str) -> tuple[str, str]:
     return parts[0], with_epoch(f"{parts[1]}-{parts[2]}", epoch)
 
 
-def _with_default_sources(
-    components: Iterable[SbomComponent], with_sources: set[str]
-) -> tuple[SbomComponent, ...]:
+def _with_default_sources(components: Iterable[SbomComponent], with_sources: set[str]) -> tuple[SbomComponent, ...]:
     """Defaults each missing source package to the package itself, because tools omit the source if it is the same."""
     return tuple(
         sorted(
             {
                 component._replace(source=component.package.name, source_version=component.version)
-                if not component.source
-                and component.package.type in with_sources & DISTRIBUTION_TYPES
+                if not component.source and component.package.type in with_sources & DISTRIBUTION_TYPES
                 else component
                 for component in components
             }
@@ -280,9 +261,7 @@ def _composition_coverage(document: Mapping[str, Any], types: frozenset[str]) ->
         if composition["aggregate"] == "complete":
             if is_document_level or root in parts[0]:
                 covered_types = frozenset({ALL_TYPES})
-        elif composition["aggregate"] != "not_specified" and (
-            is_document_level or any(root in part for part in parts)
-        ):
+        elif composition["aggregate"] != "not_specified" and (is_document_level or any(root in part for part in parts)):
             return frozenset()
     return covered_types
 
@@ -302,20 +281,16 @@ def read_sbom(data: bytes) -> Sbom:
     if isinstance(document, dict) and "spdxVersion" in document:
         items = _collect_components(spdx.parse_components(document))
         dependencies = spdx.parse_dependencies(document)
-        return read_contents(
-            {"specVersion": spdx.SPEC_VERSION, "dependencies": dependencies}, items
-        )
+        return read_contents({"specVersion": spdx.SPEC_VERSION, "dependencies": dependencies}, items)
     if not isinstance(document, dict) or document.get("bomFormat") != "CycloneDX":
         raise BadDocument(
             "SBOM_FORMAT_UNKNOWN",
-            'the document is neither CycloneDX nor SPDX 2.3: expected bomFormat "CycloneDX" or an '
-            "spdxVersion field",
+            'the document is neither CycloneDX nor SPDX 2.3: expected bomFormat "CycloneDX" or an spdxVersion field',
         )
     spec_version = document.get("specVersion")
     if not isinstance(spec_version, str) or spec_version not in SPEC_VERSIONS:
         raise BadDocument(
-            "SBOM_VERSION_UNKNOWN",
-            f"specVersion {str(spec_version)[:20]!r} is not one of {', '.join(SPEC_VERSIONS)}",
+            "SBOM_VERSION_UNKNOWN", f"specVersion {str(spec_version)[:20]!r} is not one of {', '.join(SPEC_VERSIONS)}"
         )
     _check_list_lengths(document)
     _validate(document, spec_version)
@@ -332,9 +307,7 @@ def _walk_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 def _collect_components(components: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     items = list(islice(components, MAX_COMPONENTS + 1))
     if len(items) > MAX_COMPONENTS:
-        raise BadDocument(
-            "SBOM_TOO_LARGE", f"the document has more than {MAX_COMPONENTS} components"
-        )
+        raise BadDocument("SBOM_TOO_LARGE", f"the document has more than {MAX_COMPONENTS} components")
     return items
 
 
@@ -353,9 +326,7 @@ def _validate(document: dict[str, Any], spec_version: str) -> None:
     if error is not None:
         path = "/".join(str(part) for part in error.absolute_path)
         message = str(error.message)[:200]
-        raise BadDocument(
-            "SBOM_INVALID", f"schema violation at {path[:120] or 'the document root'}: {message}"
-        )
+        raise BadDocument("SBOM_INVALID", f"schema violation at {path[:120] or 'the document root'}: {message}")
 
 
 @functools.cache
@@ -376,9 +347,7 @@ def _validator(spec_version: str) -> Any:
     validator_class = extend(Draft7Validator, {"uniqueItems": unique_items})
     definitions = strict.schema["definitions"]
     any_licences = {"licenseChoice": {"type": definitions["licenseChoice"]["type"]}}
-    return validator_class(
-        strict.schema | {"definitions": definitions | any_licences}, registry=strict._registry
-    )
+    return validator_class(strict.schema | {"definitions": definitions | any_licences}, registry=strict._registry)
 
 
 #: The name of the SBOM blob in a node's inventory.
@@ -406,9 +375,7 @@ class SbomClaim(NamedTuple):
 
 def find_sbom_claim(inventory: observation_pb2.Inventory) -> SbomClaim | None:
     """Returns the SBOM that an inventory references, or None."""
-    observed_ms = (
-        inventory.observe_time.ToMilliseconds() if inventory.HasField("observe_time") else 0
-    )
+    observed_ms = inventory.observe_time.ToMilliseconds() if inventory.HasField("observe_time") else 0
     for blob in inventory.blobs:
         if blob.name == BLOB_NAME:
             chunks = tuple(chunk.digest for chunk in blob.chunks) or (blob.digest,)

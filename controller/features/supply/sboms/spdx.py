@@ -26,9 +26,7 @@ TRIVY_SOURCE: Final = "aquasecurity:trivy:Src"
 _TRIVY_SOURCE_INFO: Final = re.compile(r"built package from: (?P<Name>\S+) (?P<Version>\S+)")
 
 #: Relationship types in which the first element uses the second, and types in which the second uses the first.
-_USES: Final = frozenset(
-    {"CONTAINS", "DEPENDS_ON", "DYNAMIC_LINK", "HAS_PREREQUISITE", "STATIC_LINK"}
-)
+_USES: Final = frozenset({"CONTAINS", "DEPENDS_ON", "DYNAMIC_LINK", "HAS_PREREQUISITE", "STATIC_LINK"})
 _USED_BY: Final = frozenset({
     "CONTAINED_BY", "DEPENDENCY_OF", "OPTIONAL_DEPENDENCY_OF", "PREREQUISITE_FOR", "PROVIDED_DEPENDENCY_OF",
     "RUNTIME_DEPENDENCY_OF",
@@ -39,10 +37,7 @@ def parse_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yields the packages as CycloneDX components: one for each package URL. Raises `BadDocument`."""
     if document["spdxVersion"] != SPEC_VERSION:
         version = str(document["spdxVersion"])[:20]
-        raise BadDocument(
-            "SBOM_VERSION_UNKNOWN",
-            f"spdxVersion {version!r} is not supported; expected {SPEC_VERSION}",
-        )
+        raise BadDocument("SBOM_VERSION_UNKNOWN", f"spdxVersion {version!r} is not supported; expected {SPEC_VERSION}")
     for path, package in _iter_objects(document, "packages", ""):
         # SPDX purposes match CycloneDX type names. Tools use both "-" and "_" as separators.
         purpose = _get_string(package, "primaryPackagePurpose", path, required=False)
@@ -56,8 +51,7 @@ def parse_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         source_info = _get_string(package, "sourceInfo", path, required=False)
         if source := _TRIVY_SOURCE_INFO.fullmatch(source_info):
             component["properties"] = [
-                {"name": TRIVY_SOURCE + name, "value": value}
-                for name, value in source.groupdict().items()
+                {"name": TRIVY_SOURCE + name, "value": value} for name, value in source.groupdict().items()
             ]
         purls = [
             _get_string(reference, "referenceLocator", reference_path)
@@ -89,15 +83,11 @@ def parse_dependencies(document: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [{"ref": parent, "dependsOn": [child]} for parent, child in edges]
 
 
-def _iter_objects(
-    parent: Mapping[str, Any], name: str, path: str
-) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _iter_objects(parent: Mapping[str, Any], name: str, path: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yields (path, object) for each item of an optional list field."""
     items = parent.get(name, [])
     if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
-        raise BadDocument(
-            "SBOM_INVALID", f"schema violation at {path}{name}: expected a list of objects"
-        )
+        raise BadDocument("SBOM_INVALID", f"schema violation at {path}{name}: expected a list of objects")
     return ((f"{path}{name}/{number}/", item) for number, item in enumerate(items))
 
 

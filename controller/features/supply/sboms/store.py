@@ -193,9 +193,7 @@ class SbomStore:
             existing_documents = self.lookup(digest for digest, _ in documents)
             if self._size_bytes() >= self._max_bytes:
                 return existing_documents
-            document_number = self._db.execute(
-                "SELECT ifnull(max(id), -1) + 1 FROM document"
-            ).fetchone()[0]
+            document_number = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             open_bitmaps: dict[int, bytearray] = {}
             for digest, sbom in documents:
                 if digest in existing_documents or digest in added_documents:
@@ -205,9 +203,7 @@ class SbomStore:
                     open_bitmaps = {}
                 added_documents[digest] = self._insert(document_number, digest, sbom)
                 if isinstance(sbom, Sbom):
-                    self._add_to_bitmaps(
-                        document_number, _iter_components_and_markers(sbom), open_bitmaps
-                    )
+                    self._add_to_bitmaps(document_number, _iter_components_and_markers(sbom), open_bitmaps)
                     self._insert_dependencies(document_number, sbom)
                 document_number += 1
             self._write_bitmaps(document_number - 1, open_bitmaps)
@@ -225,53 +221,33 @@ class SbomStore:
         purl = query.purl
         type_, queried_release = purl.package.type, purl.distro_release
         with self._lock:
-            document_count = self._db.execute(
-                "SELECT ifnull(max(id), -1) + 1 FROM document"
-            ).fetchone()[0]
+            document_count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             evaluate = functools.cache(query.evaluate)
             for row, version, is_certain in self._candidates(query):
                 result = evaluate(row.type, version)
                 in_release = matches_release(row.distro_release, queried_release)
-                if (
-                    result is not InRange.NO
-                    and in_release is not False
-                    and row.id not in affected_matches
-                ):
+                if result is not InRange.NO and in_release is not False and row.id not in affected_matches:
                     is_affected = result is InRange.YES and is_certain and in_release
                     (affected_matches if is_affected else unknown_matches)[row.id] = VersionMatch(
-                        Package(*row[:3]).purl(row.version, row.distro_release),
-                        self._load_postings(row.id),
+                        Package(*row[:3]).purl(row.version, row.distro_release), self._load_postings(row.id)
                     )
-            coverage_masks = [
-                self._documents_with_marker(kind, COVERED, document_count)
-                for kind in (type_, ALL_TYPES)
-            ]
+            coverage_masks = [self._documents_with_marker(kind, COVERED, document_count) for kind in (type_, ALL_TYPES)]
             uncovered_mask = ~(coverage_masks[0] | coverage_masks[1])
             if purl.is_source:
                 uncovered_mask |= self._documents_with_marker(type_, _SOURCELESS, document_count)
-        affected_mask = _union_postings(
-            (match.members for match in affected_matches.values()), document_count
-        )
-        unknown_mask = _union_postings(
-            (match.members for match in unknown_matches.values()), document_count
-        )
+        affected_mask = _union_postings((match.members for match in affected_matches.values()), document_count)
+        unknown_mask = _union_postings((match.members for match in unknown_matches.values()), document_count)
         matches = (*affected_matches.values(), *unknown_matches.values())
-        return PackageMatches(
-            affected_mask, unknown_mask & ~affected_mask, uncovered_mask, matches, document_count
-        )
+        return PackageMatches(affected_mask, unknown_mask & ~affected_mask, uncovered_mask, matches, document_count)
 
     def _candidates(self, query: PackageQuery) -> Iterator[tuple[_Row, str, bool]]:
         """Yields matching components, each with the version to compare and whether the match is certain."""
         purl = query.purl
-        for package in (
-            self._find_packages_by_name(purl.package) if query.is_plain else [purl.package]
-        ):
+        for package in self._find_packages_by_name(purl.package) if query.is_plain else [purl.package]:
             any_namespace = package.matches_any_distribution and not query.is_plain
             for row in self._query_components(package, "package", any_namespace=any_namespace):
                 if not purl.is_source or row.source == NO_SOURCE:
-                    is_certain = not purl.is_source and bool(
-                        package.namespace or not purl.package.namespace
-                    )
+                    is_certain = not purl.is_source and bool(package.namespace or not purl.package.namespace)
                     yield row, row.version, is_certain
             for row in self._query_components(package, "source", any_namespace=any_namespace):
                 yield row, row.source_version, True
@@ -289,8 +265,7 @@ class SbomStore:
         return [
             package
             for package in map(Package._make, rows)
-            if plain.namespace in ("", package.namespace.lower())
-            or not (package.type or package.namespace)
+            if plain.namespace in ("", package.namespace.lower()) or not (package.type or package.namespace)
         ]
 
     def count_components(self) -> int:
@@ -302,9 +277,7 @@ class SbomStore:
     def components_after(self, last_id: int) -> tuple[dict[int, SbomComponent], int]:
         """Returns the components and markers with an ID greater than `last_id`, and the current document count."""
         with self._lock:
-            document_count = self._db.execute(
-                "SELECT ifnull(max(id), -1) + 1 FROM document"
-            ).fetchone()[0]
+            document_count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             rows = self._db.execute(
                 "SELECT component.id, own.type, own.namespace, own.name, version, ifnull(origin.name, ''),"
                 " source_version, distro_release, is_inactive, pending_version"
@@ -314,9 +287,7 @@ class SbomStore:
             ).fetchall()
         return {row[0]: SbomComponent(Package(*row[1:4]), *row[4:]) for row in rows}, document_count
 
-    def postings(
-        self, components: Sequence[int], segments: range
-    ) -> Iterator[list[tuple[int, int, bytes]]]:
+    def postings(self, components: Sequence[int], segments: range) -> Iterator[list[tuple[int, int, bytes]]]:
         """Yields batches of (component ID, segment, encoded members). The lock is released between batches."""
         for start in range(0, len(components), MAX_QUERY_VALUES):
             chunk = components[start : start + MAX_QUERY_VALUES]
@@ -342,9 +313,7 @@ class SbomStore:
 
     def has_any(self, packages: Iterable[int], documents: npt.NDArray[np.int32]) -> bool:
         """Returns whether any of the given documents contains any of the given package IDs."""
-        document_mask = (
-            np.bincount(documents, minlength=documents.max(initial=0) + SEGMENT_SIZE) > 0
-        )
+        document_mask = np.bincount(documents, minlength=documents.max(initial=0) + SEGMENT_SIZE) > 0
         query = "SELECT segment, members FROM component JOIN posting ON component = id WHERE package = ?"
         for package in packages:
             with self._lock:
@@ -410,9 +379,7 @@ class SbomStore:
             if isinstance(sbom, Sbom)
             else IndexedSbom(document_number, sbom, 0, 0)
         )
-        self._db.execute(
-            "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (document_number, digest, *document[1:])
-        )
+        self._db.execute("INSERT INTO document VALUES (?, ?, ?, ?, ?)", (document_number, digest, *document[1:]))
         return document
 
     def _insert_dependencies(self, document_number: int, sbom: Sbom) -> None:
@@ -424,10 +391,7 @@ class SbomStore:
         self._db.executemany("INSERT INTO dependency VALUES (?, ?, ?)", rows)
 
     def _add_to_bitmaps(
-        self,
-        document_number: int,
-        components: Iterable[SbomComponent],
-        open_bitmaps: dict[int, bytearray],
+        self, document_number: int, components: Iterable[SbomComponent], open_bitmaps: dict[int, bytearray]
     ) -> None:
         """Sets a document's bit in the open segment bitmap of each of its components."""
         segment, index_in_segment = divmod(document_number, SEGMENT_SIZE)
@@ -441,11 +405,7 @@ class SbomStore:
 
     def _get_component_id(self, component: SbomComponent) -> int:
         package = self._package_id(component.package)
-        source = (
-            self._package_id(component.package._replace(name=component.source))
-            if component.source
-            else NO_SOURCE
-        )
+        source = self._package_id(component.package._replace(name=component.source)) if component.source else NO_SOURCE
         key = (
             package,
             component.version,
@@ -469,15 +429,11 @@ class SbomStore:
         id_ = self._package_ids.get(package)
         if id_ is None:
             id_ = self._package_ids[package] = self._get_or_insert(
-                "package (type, namespace, name)",
-                "type = ? AND namespace = ? AND name = ?",
-                package,
+                "package (type, namespace, name)", "type = ? AND namespace = ? AND name = ?", package
             )
         return id_
 
-    def _query_components(
-        self, package: Package, column: str, *, any_namespace: bool = False
-    ) -> list[_Row]:
+    def _query_components(self, package: Package, column: str, *, any_namespace: bool = False) -> list[_Row]:
         """Returns a package's components or, if `column` is "source", the components built from the package."""
         condition = "" if any_namespace else " AND named.namespace = ?"
         rows = self._db.execute(
@@ -512,25 +468,18 @@ class SbomStore:
         segment = last // SEGMENT_SIZE
         self._db.executemany(
             "INSERT OR REPLACE INTO posting VALUES (?, ?, ?)",
-            (
-                (component, segment, _encode_segment(bits))
-                for component, bits in open_bitmaps.items()
-            ),
+            ((component, segment, _encode_segment(bits)) for component, bits in open_bitmaps.items()),
         )
 
     def _load_postings(self, component: int) -> dict[int, bytes]:
         """Returns a component's encoded posting list, keyed by segment."""
-        rows = self._db.execute(
-            "SELECT segment, members FROM posting WHERE component = ?", (component,)
-        )
+        rows = self._db.execute("SELECT segment, members FROM posting WHERE component = ?", (component,))
         return dict(rows.fetchall())
 
     def _documents_with_marker(self, type_: str, marker: str, document_count: int) -> BoolMask:
         """Returns a mask of the documents that have `marker` for a package type."""
         rows = self._query_components(Package(type_, "", ""), "package")
-        return _union_postings(
-            (self._load_postings(row.id) for row in rows if row.version == marker), document_count
-        )
+        return _union_postings((self._load_postings(row.id) for row in rows if row.version == marker), document_count)
 
 
 def _iter_components_and_markers(sbom: Sbom) -> Iterator[SbomComponent]:

@@ -39,17 +39,13 @@ _STRING_EQUALITY: Final = "==="
 _LOWER_BOUND_COMPARATORS: Final = (">", ">=")
 _UPPER_BOUND_COMPARATORS: Final = ("<", "<=")
 
-_CONSTRAINT: Final = re.compile(
-    r"(===|<=|>=|!=|==|<<|>>|<>|~>|~=|=|<|>|\^|~)?\s*([0-9A-Za-z][^\s,|<>=!()\[\]]*)"
-)
+_CONSTRAINT: Final = re.compile(r"(===|<=|>=|!=|==|<<|>>|<>|~>|~=|=|<|>|\^|~)?\s*([0-9A-Za-z][^\s,|<>=!()\[\]]*)")
 _BARE_VERSION: Final = re.compile(r"[0-9A-Za-z][^\s,|<>=!()\[\]]*")
 _SEPARATOR: Final = re.compile(r"\s*,\s*|\s+|(?=[<>=!])")
 _HYPHEN_RANGE_PATTERN: Final = re.compile(r"(\S+)\s+-\s+(\S+)")
 _INTERVAL: Final = re.compile(r"([\[(])\s*([^\s,()\[\]]*)\s*(,?)\s*([^\s,()\[\]]*)\s*([\])])")
 #: Comparators in brackets, as written by Conan, "[>=1.0 <2.0]", and Debian, "(>= 1.0)".
-_BRACKETED_RANGE_PATTERN: Final = re.compile(
-    r"\[(\s*[<>=^~][^\[\]()]*)\]|\((\s*[<>=^~][^\[\]()]*)\)"
-)
+_BRACKETED_RANGE_PATTERN: Final = re.compile(r"\[(\s*[<>=^~][^\[\]()]*)\]|\((\s*[<>=^~][^\[\]()]*)\)")
 _WILDCARD_VERSION_PATTERN: Final = re.compile(r"(\d+(?:\.\d+)*)(?:\.[xX*])+")
 _NUMERIC_PREFIX_PATTERN: Final = re.compile(r"v?(\d+(?:\.\d+)*)(.*)")
 
@@ -104,9 +100,7 @@ class VersionRange:
         if () in self._conjunctions:
             return InRange.YES
         if self._scheme is None:
-            is_exact_match = any(
-                constraint.text == version for constraint, *_ in self._conjunctions
-            )
+            is_exact_match = any(constraint.text == version for constraint, *_ in self._conjunctions)
             return InRange.YES if is_exact_match else InRange.UNKNOWN
         conjunctions = list(_apply_string_equality(self._conjunctions, version))
         if () in conjunctions:
@@ -115,17 +109,13 @@ class VersionRange:
             return InRange.NO
         try:
             key = self._scheme.key(version)
-            is_in_range = any(
-                _satisfies(conjunction, key, self._scheme) for conjunction in conjunctions
-            )
+            is_in_range = any(_satisfies(conjunction, key, self._scheme) for conjunction in conjunctions)
         except (TypeError, ValueError):
             return InRange.UNKNOWN
         return InRange.YES if is_in_range else InRange.NO
 
 
-def _apply_string_equality(
-    conjunctions: tuple[Conjunction, ...], version: str
-) -> Iterator[Conjunction]:
+def _apply_string_equality(conjunctions: tuple[Conjunction, ...], version: str) -> Iterator[Conjunction]:
     """Yields the conjunctions whose "===" constraints match `version`, with those constraints removed."""
     for conjunction in conjunctions:
         if all(
@@ -133,18 +123,11 @@ def _apply_string_equality(
             for constraint in conjunction
             if constraint.comparator == _STRING_EQUALITY
         ):
-            yield tuple(
-                constraint
-                for constraint in conjunction
-                if constraint.comparator != _STRING_EQUALITY
-            )
+            yield tuple(constraint for constraint in conjunction if constraint.comparator != _STRING_EQUALITY)
 
 
 def _satisfies(conjunction: Conjunction, key: Any, scheme: VersionScheme) -> bool:
-    return all(
-        _COMPARISONS[bound.comparator](scheme.aligned(key, bound.key), bound.key)
-        for bound in conjunction
-    )
+    return all(_COMPARISONS[bound.comparator](scheme.aligned(key, bound.key), bound.key) for bound in conjunction)
 
 
 def every_version(scheme: VersionScheme | None) -> VersionRange:
@@ -173,9 +156,7 @@ def parse_range(text: str, scheme: VersionScheme) -> VersionRange:
         text = bracket_match[1] or bracket_match[2]
     elif _INTERVAL.match(text):
         return VersionRange(scheme, tuple(parser.parse_intervals(text)))
-    return VersionRange(
-        scheme, tuple(parser.parse_conjunction(part.strip()) for part in text.split("||"))
-    )
+    return VersionRange(scheme, tuple(parser.parse_conjunction(part.strip()) for part in text.split("||")))
 
 
 def parse_constraints(text: str, scheme: VersionScheme) -> VersionRange:
@@ -196,27 +177,20 @@ def parse_constraints(text: str, scheme: VersionScheme) -> VersionRange:
     for first, second in pairwise(inclusions):
         if first.comparator == "=" and second.comparator in _UPPER_BOUND_COMPARATORS:
             raise InvalidRange(
-                f"{str(first)!r} is already included in {str(second)!r}; VERS does not allow redundant "
-                "constraints"
+                f"{str(first)!r} is already included in {str(second)!r}; VERS does not allow redundant constraints"
             )
     bounds = [constraint for constraint in inclusions if constraint.comparator != "="]
     for first, second in pairwise(bounds):
-        if (first.comparator in _LOWER_BOUND_COMPARATORS) == (
-            second.comparator in _LOWER_BOUND_COMPARATORS
-        ):
+        if (first.comparator in _LOWER_BOUND_COMPARATORS) == (second.comparator in _LOWER_BOUND_COMPARATORS):
             raise InvalidRange(
                 f"{str(first)!r} is followed by {str(second)!r}, but VERS requires lower and upper "
                 "bounds to alternate; remove the redundant bound"
             )
-    conjunctions: list[Conjunction] = [
-        (constraint,) for constraint in inclusions if constraint.comparator == "="
-    ]
+    conjunctions: list[Conjunction] = [(constraint,) for constraint in inclusions if constraint.comparator == "="]
     if bounds and bounds[0].comparator in _UPPER_BOUND_COMPARATORS:
         conjunctions.append((bounds.pop(0),))
     conjunctions.extend(tuple(bounds[index : index + 2]) for index in range(0, len(bounds), 2))
-    return VersionRange(
-        scheme, tuple((*conjunction, *exclusions) for conjunction in conjunctions or [()])
-    )
+    return VersionRange(scheme, tuple((*conjunction, *exclusions) for conjunction in conjunctions or [()]))
 
 
 class _RangeParser:
@@ -230,9 +204,7 @@ class _RangeParser:
         """Parses one VERS constraint: an optional comparator, and a version that may be percent-encoded."""
         match = _CONSTRAINT.fullmatch(text)
         if match is None or (match[1] or "=") not in _COMPARISONS:
-            raise InvalidRange(
-                f"{text[:80]!r} is not a valid constraint; expected a value such as '<1.2.3'"
-            )
+            raise InvalidRange(f"{text[:80]!r} is not a valid constraint; expected a value such as '<1.2.3'")
         comparator, version = match[1] or "=", unquote(match[2])
         if self._notation.partial and _is_partial(version) and comparator in ("<", ">="):
             version = _format_version(_parse_numbers(version))
@@ -246,8 +218,7 @@ class _RangeParser:
             if not comma:
                 if not low or high or (opening, closing) != ("[", "]"):
                     raise InvalidRange(
-                        f"{match[0][:80]!r} is not a valid interval; expected a value such as "
-                        "'[1.0,2.0)' or '[1.5]'"
+                        f"{match[0][:80]!r} is not a valid interval; expected a value such as '[1.0,2.0)' or '[1.5]'"
                     )
                 yield (self._parse_bound("=", low),)
             else:
@@ -264,8 +235,7 @@ class _RangeParser:
             position = separator.end()
         if text[position:].strip():
             raise InvalidRange(
-                f"{text[position:].strip()[:80]!r} is not a valid interval; expected a value such as "
-                "'[1.0,2.0)'"
+                f"{text[position:].strip()[:80]!r} is not a valid interval; expected a value such as '[1.0,2.0)'"
             )
 
     def parse_conjunction(self, text: str) -> Conjunction:
@@ -273,9 +243,7 @@ class _RangeParser:
         hyphens = _HYPHEN_RANGE_PATTERN.fullmatch(text)
         if hyphens and self._notation.hyphens:
             low, high = hyphens.groups()
-            return _require_satisfiable(
-                (*self._expand_operator(">=", low), *self._inclusive_upper_bound(high))
-            )
+            return _require_satisfiable((*self._expand_operator(">=", low), *self._inclusive_upper_bound(high)))
         bounds: list[Constraint] = []
         position = 0
         while True:
@@ -317,16 +285,12 @@ class _RangeParser:
         if comparator in notation.series and numbers:
             return self._series_bounds(text, notation.series[comparator](numbers))
         if comparator not in _COMPARISONS:
-            raise InvalidRange(
-                f"operator {comparator!r} is not supported for {self._scheme.name} versions"
-            )
+            raise InvalidRange(f"operator {comparator!r} is not supported for {self._scheme.name} versions")
         if notation.partial and _is_partial(text):
             if comparator == "=":
                 return self._series_bounds(text, len(numbers))
             if comparator == "!=":
-                raise InvalidRange(
-                    f"{(operator + text)[:80]!r} excludes a partial version; specify a full version"
-                )
+                raise InvalidRange(f"{(operator + text)[:80]!r} excludes a partial version; specify a full version")
             if comparator == "<=":
                 return self._inclusive_upper_bound(text)
             if comparator == ">":
@@ -354,9 +318,7 @@ class _RangeParser:
         try:
             return Constraint(comparator, self._scheme.key(version), version)
         except ValueError as error:
-            raise InvalidRange(
-                f"{version[:80]!r} is not a valid {self._scheme.name} version"
-            ) from error
+            raise InvalidRange(f"{version[:80]!r} is not a valid {self._scheme.name} version") from error
 
 
 def _require_satisfiable(bounds: Conjunction) -> Conjunction:
@@ -371,8 +333,7 @@ def _require_satisfiable(bounds: Conjunction) -> Conjunction:
             is_strict = low.comparator == ">" or high.comparator == "<"
             if high.key < low.key or (is_strict and not low.key < high.key):
                 raise InvalidRange(
-                    f"no version satisfies both {str(low)!r} and {str(high)!r}; use '||' to separate "
-                    "alternatives"
+                    f"no version satisfies both {str(low)!r} and {str(high)!r}; use '||' to separate alternatives"
                 )
     return bounds
 

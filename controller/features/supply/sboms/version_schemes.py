@@ -94,13 +94,7 @@ def _apk_key(version: str) -> tuple[tuple[int, ...], ...]:
     for number in other_numbers:
         # A number with leading zeros is compared as a fraction: 1.01 is less than 1.1.
         leading_zeros = len(number) - len(number.lstrip("0"))
-        key.append(
-            (
-                _NUMBER,
-                -leading_zeros if leading_zeros else int(number),
-                int(number) if leading_zeros else 0,
-            )
-        )
+        key.append((_NUMBER, -leading_zeros if leading_zeros else int(number), int(number) if leading_zeros else 0))
     if letter:
         key.append((_LETTER, ord(letter)))
     for suffix, suffix_number in re.findall(r"_([a-z]+)(\d*)", suffixes):
@@ -162,8 +156,7 @@ def _golang_key(version: str) -> Any:
 
 
 _COMPOSER_VERSION_PATTERN: Final = re.compile(
-    r"v?(\d+(?:\.\d+){0,3})(?:[._-]?(stable|beta|b|rc|alpha|a|patch|pl|p)[.-]?(\d*))?([.-]?dev)?",
-    re.IGNORECASE,
+    r"v?(\d+(?:\.\d+){0,3})(?:[._-]?(stable|beta|b|rc|alpha|a|patch|pl|p)[.-]?(\d*))?([.-]?dev)?", re.IGNORECASE
 )
 _COMPOSER_SUFFIXES: Final = {"patch": "post", "pl": "post", "p": "post", "stable": ""}
 
@@ -175,9 +168,7 @@ def _composer_key(version: str) -> Any:
         raise ValueError("invalid Composer version")
     numbers, suffix, suffix_number, dev = match.groups()
     stability = _COMPOSER_SUFFIXES.get((suffix or "").lower(), suffix or "")
-    return _pypi_key(
-        numbers + (stability and f".{stability}{suffix_number or 0}") + (".dev0" if dev else "")
-    )
+    return _pypi_key(numbers + (stability and f".{stability}{suffix_number or 0}") + (".dev0" if dev else ""))
 
 
 def _caret_prefix_length(numbers: list[int]) -> int:
@@ -207,13 +198,9 @@ SCHEMES: Final[dict[str, VersionScheme]] = {
     for scheme in (
         # Debian policy 7.1.
         VersionScheme(
-            "deb",
-            _lazy_import("univers.debian:Version.from_string"),
-            RangeSyntax(comparators={"<<": "<", ">>": ">"}),
+            "deb", _lazy_import("univers.debian:Version.from_string"), RangeSyntax(comparators={"<<": "<", ">>": ">"})
         ),
-        VersionScheme(
-            "rpm", _lazy_import("univers.rpm:RpmVersion.from_string"), aligned=_align_rpm
-        ),
+        VersionScheme("rpm", _lazy_import("univers.rpm:RpmVersion.from_string"), aligned=_align_rpm),
         VersionScheme("apk", _apk_key),
         VersionScheme("alpm", _alpm_key),
         VersionScheme("ebuild", _ebuild_key),
@@ -222,10 +209,7 @@ SCHEMES: Final[dict[str, VersionScheme]] = {
             _pypi_key,
             # PEP 440.
             RangeSyntax(
-                lowest=".dev0",
-                comparators={"===": "==="},
-                series={"~=": _compatible_prefix_length},
-                wildcards=True,
+                lowest=".dev0", comparators={"===": "==="}, series={"~=": _compatible_prefix_length}, wildcards=True
             ),
             _align_pypi,
         ),
@@ -234,14 +218,10 @@ SCHEMES: Final[dict[str, VersionScheme]] = {
             "cargo",
             _semver_key,
             _NPM_SYNTAX._replace(
-                series={"^": _caret_prefix_length, "~": _tilde_prefix_length},
-                hyphens=False,
-                bare="'^{0}' or '={0}'",
+                series={"^": _caret_prefix_length, "~": _tilde_prefix_length}, hyphens=False, bare="'^{0}' or '={0}'"
             ),
         ),
-        VersionScheme(
-            "hex", _semver_key, RangeSyntax(lowest="-0", series={"~>": _compatible_prefix_length})
-        ),
+        VersionScheme("hex", _semver_key, RangeSyntax(lowest="-0", series={"~>": _compatible_prefix_length})),
         VersionScheme("golang", _golang_key),
         VersionScheme("github", _semver_key),
         VersionScheme(
@@ -251,9 +231,7 @@ SCHEMES: Final[dict[str, VersionScheme]] = {
         ),
         VersionScheme("maven", _maven_key),
         VersionScheme(
-            "nuget",
-            _lazy_import("univers.nuget:Version.from_string"),
-            RangeSyntax(bare="'>={0}' or '={0}'"),
+            "nuget", _lazy_import("univers.nuget:Version.from_string"), RangeSyntax(bare="'>={0}' or '={0}'")
         ),
         VersionScheme(
             "composer",

@@ -51,8 +51,6 @@ def _describe_changes(air_gap: connectivity_pb2.AirGap) -> str:
     if not air_gap.HasField("changes"):
         return f"Waiting changes are unknown here; ask the leader of {air_gap.exporter}"
     changes = air_gap.changes
-    waiting = (
-        format_count(changes.waiting_count, "change") if changes.waiting_count else "No changes"
-    )
+    waiting = format_count(changes.waiting_count, "change") if changes.waiting_count else "No changes"
     exported = f", {changes.exported_count} exported and not yet confirmed"
     return f"{waiting} waiting{exported if changes.exported_count else ''}"

@@ -22,13 +22,7 @@ from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.output.times import format_time, parse_day, time_ago
 from souverix.cli.requests import apply_options
-from souverix.cli.results import (
-    Columns,
-    build_field_columns,
-    build_status_cell,
-    present,
-    show_table,
-)
+from souverix.cli.results import Columns, build_field_columns, build_status_cell, present, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
@@ -65,16 +59,8 @@ def format_audit_changes(entry: audit_pb2.AuditEntry) -> list[str]:
 
 def _format_entry_origin(entry: audit_pb2.AuditEntry) -> str:
     """Formats where a request came from. An origin that the client reported itself is marked "(declared)"."""
-    origin = (
-        options.to_kebab_case(enum_field_name(entry.record, "origin"))
-        if entry.record.origin
-        else "unknown"
-    )
-    return (
-        f"{origin.removeprefix('declared-')} (declared)"
-        if origin.startswith("declared-")
-        else origin
-    )
+    origin = options.to_kebab_case(enum_field_name(entry.record, "origin")) if entry.record.origin else "unknown"
+    return f"{origin.removeprefix('declared-')} (declared)" if origin.startswith("declared-") else origin
 
 
 def _format_entry_time(entry: audit_pb2.AuditEntry) -> str:
@@ -135,9 +121,7 @@ EXPORT_COLUMNS: Columns = {
     "DOMAIN": lambda report: report.stream.domain,
     "ORIGIN": _format_stream_origin,
     "LANE": lambda report: report.stream.lane.name.lower(),
-    "VERIFIED": lambda report: (
-        f"1 to {report.verified_events}" if report.verified_events else "nothing"
-    ),
+    "VERIFIED": lambda report: f"1 to {report.verified_events}" if report.verified_events else "nothing",
     "EVENTS": lambda report: str(report.events),
     "CHECKPOINTS": lambda report: str(report.seals),
     "REASON": lambda report: f"{report.reason}, {report.where}" if report.reason else "",
@@ -156,18 +140,11 @@ group = Verbs(
 @verbs.get.command("audit")
 @options.scope_options
 @option("--by NAME", "Filter by principal, such as alice or user:alice.", "principal")
-@option(
-    "--resource NAME",
-    "Filter by resource, such as n1, north/radio or policy/north/radio.",
-)
-@option(
-    "--action ACTION",
-    "Filter by action or RPC method, such as quarantine or UpdatePolicy.",
-)
+@option("--resource NAME", "Filter by resource, such as n1, north/radio or policy/north/radio.")
+@option("--action ACTION", "Filter by action or RPC method, such as quarantine or UpdatePolicy.")
 @option(
     "--since TIME",
-    "Show only entries at or after this time: 2026-02-27, 2026-02-27T03:45Z, or a relative duration "
-    "such as 2h.",
+    "Show only entries at or after this time: 2026-02-27, 2026-02-27T03:45Z, or a relative duration such as 2h.",
     "start_time",
     type=time_ago,
 )
@@ -182,8 +159,7 @@ group = Verbs(
 @option("--outcome", "Filter by outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome))
 @option(
     "--reason-code CONSTANT",
-    "Filter by reason code. For example, UNCONFIRMED selects writes made while the master-of-record "
-    "was unreachable.",
+    "Filter by reason code. For example, UNCONFIRMED selects writes made while the master-of-record was unreachable.",
     "reason",
 )
 @option(
@@ -223,9 +199,7 @@ def _check_spelling(session: Session, original_request: audit_pb2.ListAuditEntri
         if not (value := getattr(original_request, field)):
             continue
         request = audit_pb2.ListAuditEntriesRequest(
-            domain=original_request.domain,
-            include_subtree=original_request.include_subtree,
-            **{field: value},
+            domain=original_request.domain, include_subtree=original_request.include_subtree, **{field: value}
         )
         if request == original_request or not session.connection.fetch_all(request, 1).entries:
             raise NotFound(
@@ -235,13 +209,7 @@ def _check_spelling(session: Session, original_request: audit_pb2.ListAuditEntri
 
 
 @group.command("export")
-@option(
-    "--out FILE",
-    "Output file. An existing file is not overwritten.",
-    "path",
-    required=True,
-    type=FILE,
-)
+@option("--out FILE", "Output file. An existing file is not overwritten.", "path", required=True, type=FILE)
 @options.metadata_reason_option
 def export(session: Session, path: Path) -> None:
     """Export the audit log to a file that can be verified offline.
@@ -256,24 +224,13 @@ def export(session: Session, path: Path) -> None:
     """
     request = controller_pb2.ExportBundleRequest(for_auditors=True)
     summary, _ = fetch_export(session, request, path.parent, path.name)
-    present(
-        session,
-        summary,
-        lambda: session.output.line(f"{path}: {format_count(summary.events, 'event')}"),
-    )
+    present(session, summary, lambda: session.output.line(f"{path}: {format_count(summary.events, 'event')}"))
 
 
 @group.command("verify")
 @options.scope_options
-@option(
-    "--all-lanes", "Verify all event streams stored on the controller, not just the audit streams."
-)
-@option(
-    "--file FILE",
-    "Verify this exported file locally, without contacting a controller.",
-    "path",
-    type=FILE,
-)
+@option("--all-lanes", "Verify all event streams stored on the controller, not just the audit streams.")
+@option("--file FILE", "Verify this exported file locally, without contacting a controller.", "path", type=FILE)
 @option(
     "--root-key KEY",
     "A root public key of the federation (64 hexadecimal digits). Required with --file.",
@@ -287,11 +244,7 @@ def export(session: Session, path: Path) -> None:
     multiple=True,
 )
 def verify(
-    session: Session,
-    path: Path | None,
-    root_key: bytes | None,
-    accepted_gaps: Collection[str],
-    **option_values: Any,
+    session: Session, path: Path | None, root_key: bytes | None, accepted_gaps: Collection[str], **option_values: Any
 ) -> None:
     """Verify the hash chains and signatures of the audit log.
 
@@ -306,9 +259,7 @@ def verify(
     """
     if path is not None:
         if option_values["domain"] or option_values["all_lanes"] or not root_key:
-            raise BadInput(
-                "--file requires --root-key and cannot be combined with --domain or --all-lanes"
-            )
+            raise BadInput("--file requires --root-key and cannot be combined with --domain or --all-lanes")
         _verify_file(session, path, root_key, accepted_gaps)
         return
     if root_key:
@@ -324,9 +275,7 @@ def verify(
             if reply_kind == "progress":
                 progress_report = reply.progress
                 progress.update(
-                    task,
-                    total=progress_report.commits_total or None,
-                    completed=progress_report.commits_read,
+                    task, total=progress_report.commits_total or None, completed=progress_report.commits_read
                 )
             elif reply_kind == "stream":
                 verdicts.append(reply.stream)
@@ -334,29 +283,19 @@ def verify(
                 summary = reply.summary
     _present_verdicts(session, verdicts, summary)
     if summary is None:
-        raise IntegrityError(
-            "verification did not finish: the controller closed the stream without sending a summary"
-        )
-    corrupt_count = max(
-        summary.corrupt_streams, sum(_format_verdict(verdict) == "corrupt" for verdict in verdicts)
-    )
+        raise IntegrityError("verification did not finish: the controller closed the stream without sending a summary")
+    corrupt_count = max(summary.corrupt_streams, sum(_format_verdict(verdict) == "corrupt" for verdict in verdicts))
     if corrupt_count:
         raise IntegrityError(
             f"verification found {format_count(corrupt_count, 'integrity error')}",
             "preserve this log as evidence and compare it with the same streams on the parent controller",
         )
-    _check_gaps(
-        session, [verdict.gap for verdict in verdicts if verdict.HasField("gap")], accepted_gaps
-    )
+    _check_gaps(session, [verdict.gap for verdict in verdicts if verdict.HasField("gap")], accepted_gaps)
     if not summary.streams:
-        raise ClientError(
-            "nothing was verified: no matching streams", "see `souverixctl get streams`"
-        )
+        raise ClientError("nothing was verified: no matching streams", "see `souverixctl get streams`")
 
 
-def _check_gaps(
-    session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted_gap_ids: Collection[str]
-) -> None:
+def _check_gaps(session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted_gap_ids: Collection[str]) -> None:
     """Prints the unaudited writes in each gap. Raises `AuditLogIncomplete` unless every gap ID is in
     `accepted_gap_ids`.
     """
@@ -376,9 +315,7 @@ def _check_gaps(
 
 
 def _present_verdicts(
-    session: Session,
-    verdicts: Iterable[audit_pb2.StreamVerdict],
-    summary: audit_pb2.VerifySummary | None,
+    session: Session, verdicts: Iterable[audit_pb2.StreamVerdict], summary: audit_pb2.VerifySummary | None
 ) -> None:
     """Prints the verification result for each event stream, followed by the totals."""
     if not session.output.is_table:
@@ -389,18 +326,14 @@ def _present_verdicts(
         return
     show_table(session, VERDICT_COLUMNS, verdicts, "no streams")
     if summary is not None:
-        incomplete = (
-            f", {summary.incomplete_streams} incomplete" if summary.incomplete_streams else ""
-        )
+        incomplete = f", {summary.incomplete_streams} incomplete" if summary.incomplete_streams else ""
         session.output.line(
             f"{format_count(summary.streams, 'stream')}, {format_count(summary.events, 'event')}, "
             f"{summary.corrupt_streams} corrupt{incomplete}; head {summary.head_hash or '-'}"
         )
 
 
-def _verify_file(
-    session: Session, path: Path, root_key: bytes, accepted_gaps: Collection[str]
-) -> None:
+def _verify_file(session: Session, path: Path, root_key: bytes, accepted_gaps: Collection[str]) -> None:
     """Verifies an exported audit file and prints the results. Raises IntegrityError or ClientError."""
     with path.open("rb") as file, session.output.progress() as progress:
         task = progress.add_task("audit events", total=None)
@@ -418,14 +351,11 @@ def _verify_file(
         raise IntegrityError(
             f"{path}: the {stream.lane.name.lower()} stream of {stream.domain} written by "
             f"{stream.origin.controller} failed verification: {failure.reason}, {failure.where}",
-            "preserve the file as evidence and compare it with new exports from this controller and "
-            "its parent",
+            "preserve the file as evidence and compare it with new exports from this controller and its parent",
         )
     _check_gaps(session, report.gaps, accepted_gaps)
     if not any(stream_report.stream.lane.name == "AUDIT" for stream_report in report.streams):
-        raise ClientError(
-            f"{path} contains no audit events", "export the audit log from another controller"
-        )
+        raise ClientError(f"{path} contains no audit events", "export the audit log from another controller")
 
 
 def _show_export_report(session: Session, path: Path, report: AuditReport) -> None:

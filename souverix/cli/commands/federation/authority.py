@@ -36,9 +36,7 @@ AUTONOMY_FLAGS = {
 
 def format_autonomy(record: authority_pb2.AuthorityRecord) -> str:
     """Formats the autonomy flags, which determine the changes that a disconnected controller may make."""
-    granted_flags = [
-        flag for flag, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)
-    ]
+    granted_flags = [flag for flag, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)]
     return ", ".join(granted_flags) or "none"
 
 
@@ -56,11 +54,7 @@ def parse_autonomy(text: str) -> authority_pb2.Autonomy:
 def format_sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
     """Formats a sync strategy, for example "periodic 15m"."""
     mode = (enum_field_name(sync, "mode") or "CONTINUOUS").lower()
-    interval = (
-        f" {format_duration(duration_seconds(sync.frequency))}"
-        if sync.HasField("frequency")
-        else ""
-    )
+    interval = f" {format_duration(duration_seconds(sync.frequency))}" if sync.HasField("frequency") else ""
     return mode + interval
 
 
@@ -80,25 +74,16 @@ COLUMNS: Columns = {
     "SYNC": lambda domain: format_sync_strategy(domain.authority.record.sync),
     "STATE": _format_state,
 }
-CLAIM_COLUMNS = {
-    "CONTROLLER": "controller",
-    "CLAIM": "status",
-    "TERM": "term_path",
-    "SINCE": "time",
-}
+CLAIM_COLUMNS = {"CONTROLLER": "controller", "CLAIM": "status", "TERM": "term_path", "SINCE": "time"}
 
 
-@verbs.get.command(
-    "authority", short_help="Show which controller is the master-of-record of a domain."
-)
+@verbs.get.command("authority", short_help="Show which controller is the master-of-record of a domain.")
 @click.argument("target", metavar="[DOMAIN]", default="")
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
 @listing.options(has_node_filter=True)
-def get_authority(
-    session: Session, target: str, domain: str | None, node_filter: str | None, **as_of: Any
-) -> None:
+def get_authority(session: Session, target: str, domain: str | None, node_filter: str | None, **as_of: Any) -> None:
     """Show the authority record of a domain, or of all known domains if DOMAIN is omitted.
 
     For a single domain, the output also lists other controllers that may consider themselves master-of-record:
@@ -169,41 +154,26 @@ def set_authority(session: Session, domain: str, **option_values: Any) -> None:
     souverixctl set authority edge-zone-a1 --autonomy isolated,policies
     souverixctl set authority edge-zone-a1 --sync periodic --sync-frequency 15m
     """
-    has_sync_parameters = (
-        option_values["sync__frequency"] is not None or option_values["sync__batch_size"]
-    )
-    if not option_values["sync__mode"] and (
-        has_sync_parameters or option_values["autonomy"] is None
-    ):
+    has_sync_parameters = option_values["sync__frequency"] is not None or option_values["sync__batch_size"]
+    if not option_values["sync__mode"] and (has_sync_parameters or option_values["autonomy"] is None):
         raise BadInput(
-            "--sync-frequency and --sync-batch-size require --sync"
-            if has_sync_parameters
-            else "no changes specified",
+            "--sync-frequency and --sync-batch-size require --sync" if has_sync_parameters else "no changes specified",
             "use --autonomy to change the autonomy, or --sync to change the sync mode",
         )
-    request = domain_pb2.ChangeAuthorityRequest(
-        domain=domain, autonomy=option_values.pop("autonomy")
-    )
+    request = domain_pb2.ChangeAuthorityRequest(domain=domain, autonomy=option_values.pop("autonomy"))
     reply = send(session, request, option_values)
     record = reply.domain.authority.record
-    outcome = (
-        f"{domain}: autonomy {format_autonomy(record)}; sync {format_sync_strategy(record.sync)}"
-    )
+    outcome = f"{domain}: autonomy {format_autonomy(record)}; sync {format_sync_strategy(record.sync)}"
     present_write(session, reply, outcome, reply.domain.authority.etag)
 
 
 @click.command("retire", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
-@option(
-    "--reason TEXT",
-    "Reason for retiring the domain. Shown to the site if it reconnects.",
-    required=True,
-)
+@option("--reason TEXT", "Reason for retiring the domain. Shown to the site if it reconnects.", required=True)
 @option("--subtree", "Also retire all subdomains.", "include_subtree")
 @option(
     "--force",
-    "Retire the domain even if its controller is connected or it contains nodes managed by another "
-    "controller.",
+    "Retire the domain even if its controller is connected or it contains nodes managed by another controller.",
 )
 @option("-y --yes", "Skip the confirmation prompt. Required if stdin is not a terminal.")
 @options.change_options
@@ -243,9 +213,7 @@ def _confirm_retirement(name: str) -> None:
 @click.command("transfer-authority", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
 @option("--to CONTROLLER", "The new master-of-record.", "to_controller", required=True)
-@option(
-    "--force", "Do not wait for the current master-of-record to hand over authority for the domain."
-)
+@option("--force", "Do not wait for the current master-of-record to hand over authority for the domain.")
 @option("--reason TEXT", "Reason for the transfer. Required with --force.")
 @option("--wait", "Wait until the transfer is complete.")
 @options.wait_timeout_option("5m")
@@ -267,9 +235,7 @@ def transfer(session: Session, domain: str, **option_values: Any) -> None:
     record = reply.domain.authority.record
     if option_values["wait"] and record.next_master and not option_values["validate_only"]:
         with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
-            reply.domain.CopyFrom(
-                _wait_for_transfer(session, domain, duration_seconds(option_values["wait_timeout"]))
-            )
+            reply.domain.CopyFrom(_wait_for_transfer(session, domain, duration_seconds(option_values["wait_timeout"])))
         record = reply.domain.authority.record
     outcome = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
     if record.next_master:

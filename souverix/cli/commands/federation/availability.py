@@ -100,11 +100,7 @@ def get_availability(
     projections.check_window(since, until)
     start, end = (since, until) if since else _parse_month_range(month)
     request = availability_pb2.ReportAvailabilityRequest(
-        domain=domain or "",
-        include_subtree=include_subtree,
-        start_time=start,
-        end_time=end,
-        node_filter=node_filter,
+        domain=domain or "", include_subtree=include_subtree, start_time=start, end_time=end, node_filter=node_filter
     )
     nodes, summary = _fetch_report(session, request)
     if path is not None:
@@ -113,9 +109,7 @@ def get_availability(
             writer = csv.writer(text)
             writer.writerow(CSV_COLUMNS)
             period = f"{start.ToJsonString()}/{summary.end_time.ToJsonString()}"
-            writer.writerows(
-                _iter_csv_rows(period if since else f"{start.ToDatetime():%Y-%m}", nodes)
-            )
+            writer.writerows(_iter_csv_rows(period if since else f"{start.ToDatetime():%Y-%m}", nodes))
             text.detach()
     _present_report(session, nodes, summary)
     if not (month or since):
@@ -138,11 +132,7 @@ def _fetch_report(
                 nodes.append(reply.node)
             elif reply.HasField("progress"):
                 progress_report = reply.progress
-                progress.update(
-                    task,
-                    total=progress_report.nodes_total or None,
-                    completed=progress_report.nodes_done,
-                )
+                progress.update(task, total=progress_report.nodes_total or None, completed=progress_report.nodes_done)
             elif reply.HasField("summary"):
                 return sorted(nodes, key=lambda node: (node.domain, node.node)), reply.summary
     raise ClientError(
@@ -156,9 +146,7 @@ def _parse_month_range(month: str | None) -> tuple[Timestamp, Timestamp]:
     try:
         start = datetime.strptime(month, "%Y-%m").replace(tzinfo=UTC) if month else None
     except ValueError as error:
-        raise BadInput(
-            f"invalid month {month!r}", "use the format YYYY-MM, such as 2026-11"
-        ) from error
+        raise BadInput(f"invalid month {month!r}", "use the format YYYY-MM, such as 2026-11") from error
     if start is None:
         start = _month_start(now.year, now.month - 1)
     elif start > now:
@@ -175,31 +163,17 @@ def _month_start(year: int, month: int) -> datetime:
     return datetime(year + extra_years, month + 1, 1, tzinfo=UTC)
 
 
-def _iter_csv_rows(
-    month: str, nodes: Iterable[availability_pb2.NodeAvailability]
-) -> Iterable[tuple[object, ...]]:
+def _iter_csv_rows(month: str, nodes: Iterable[availability_pb2.NodeAvailability]) -> Iterable[tuple[object, ...]]:
     for node in nodes:
         totals = AvailabilityTotals()
         totals.add(node)
-        durations_s = (
-            round(duration_s, 3) for duration_s in (totals.up_s, totals.down_s, totals.unknown_s)
-        )
+        durations_s = (round(duration_s, 3) for duration_s in (totals.up_s, totals.down_s, totals.unknown_s))
         completeness_text = "no" if node.earlier_events_missing else "yes"
-        yield (
-            month,
-            node.domain,
-            node.node,
-            totals.percent,
-            *durations_s,
-            node.outages,
-            completeness_text,
-        )
+        yield (month, node.domain, node.node, totals.percent, *durations_s, node.outages, completeness_text)
 
 
 def _present_report(
-    session: Session,
-    nodes: Iterable[availability_pb2.NodeAvailability],
-    summary: availability_pb2.AvailabilitySummary,
+    session: Session, nodes: Iterable[availability_pb2.NodeAvailability], summary: availability_pb2.AvailabilitySummary
 ) -> None:
     domains: dict[str, AvailabilityTotals] = {}
     for node in nodes:
@@ -217,9 +191,7 @@ def _present_report(
         ]
         session.output.table(COLUMNS, rows, "no nodes had connected by the end of this period")
     else:
-        session.output.document(
-            {"nodes": list(map(as_document, nodes)), "summary": as_document(summary)}
-        )
+        session.output.document({"nodes": list(map(as_document, nodes)), "summary": as_document(summary)})
     if summary.incomplete_nodes:
         session.output.warn(
             f"the retained history of {format_count(summary.incomplete_nodes, 'node')} starts after "

@@ -13,11 +13,7 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.commands.federation.bundle import (
-    create_file_atomically,
-    files_argument,
-    validate_file_name,
-)
+from souverix.cli.commands.federation.bundle import create_file_atomically, files_argument, validate_file_name
 from souverix.cli.errors import IntegrityError
 from souverix.cli.options import FILE, metadata_reason_option
 from souverix.cli.output.times import format_time
@@ -49,9 +45,7 @@ group = Verbs(
 )
 
 _file_argument = click.argument("path", metavar="FILE", type=FILE)
-_key_file_option = option(
-    "--key-file FILE", "Private key for decrypting an encrypted backup.", "key_file", type=FILE
-)
+_key_file_option = option("--key-file FILE", "Private key for decrypting an encrypted backup.", "key_file", type=FILE)
 
 
 def _parse_recipient(text: str) -> bytes:
@@ -61,8 +55,7 @@ def _parse_recipient(text: str) -> bytes:
     except KeyUnreadable as error:
         # Do not echo the value, in case the user passed a private key.
         raise BadInput(
-            "--encrypt-to is not a valid public key",
-            "use the key printed by `backup new-key`, which starts with age1",
+            "--encrypt-to is not a valid public key", "use the key printed by `backup new-key`, which starts with age1"
         ) from error
 
 
@@ -93,9 +86,7 @@ def create(session: Session, path: Path, recipient: bytes | None, without_payloa
     souverixctl backup create
     souverixctl backup create --out /mnt/backups/global.tar --without-payloads
     """
-    request = backup_pb2.ExportBackupRequest(
-        recipient_public_key=recipient or b"", without_payloads=without_payloads
-    )
+    request = backup_pb2.ExportBackupRequest(recipient_public_key=recipient or b"", without_payloads=without_payloads)
     replies = session.connection.stream(request)
     first_reply = next(replies, None)
     if first_reply is None or not first_reply.HasField("backup"):
@@ -107,24 +98,18 @@ def create(session: Session, path: Path, recipient: bytes | None, without_payloa
     _show_manifest(session, path, backup)
     key_flag = " --key-file KEY" if backup.HasField("encryption") else ""
     session.output.note(
-        f"wrote {decimal(path.stat().st_size)}; to verify the backup, run: souverixctl backup verify "
-        f"{path}{key_flag}"
+        f"wrote {decimal(path.stat().st_size)}; to verify the backup, run: souverixctl backup verify {path}{key_flag}"
     )
 
 
 def _save_backup(
-    session: Session,
-    replies: Iterator[backup_pb2.ExportBackupResponse],
-    backup: backup_pb2.Backup,
-    path: Path,
+    session: Session, replies: Iterator[backup_pb2.ExportBackupResponse], backup: backup_pb2.Backup, path: Path
 ) -> None:
     """Saves a streamed backup atomically and checks its digest. Raises BadInput, ClientError or IntegrityError."""
     hasher, is_complete = hashlib.sha256(), False
     with (
         create_file_atomically(
-            path,
-            private=True,
-            advice="move the existing file, or choose a different path with --out",
+            path, private=True, advice="move the existing file, or choose a different path with --out"
         ) as file,
         session.output.progress() as progress,
     ):
@@ -137,8 +122,7 @@ def _save_backup(
                 is_complete = True
                 if reply.sha256 != hasher.digest():
                     raise IntegrityError(
-                        "the backup was corrupted in transit: checksum mismatch",
-                        "create a new backup",
+                        "the backup was corrupted in transit: checksum mismatch", "create a new backup"
                     )
         if not is_complete:
             raise ClientError("the controller closed the stream before the backup was complete")
@@ -184,9 +168,7 @@ def verify(session: Session, files: Sequence[Path], key_file: Path | None) -> No
 @group.command("decrypt", short_help="Decrypt a backup to a tar archive. Works offline.")
 @_file_argument
 @_key_file_option
-@option(
-    "--out FILE", "Output file. It will contain private keys.", "target", type=FILE, required=True
-)
+@option("--out FILE", "Output file. It will contain private keys.", "target", type=FILE, required=True)
 def decrypt(session: Session, path: Path, key_file: Path | None, target: Path) -> None:
     """Decrypt a backup to a tar archive, for example to extract a single file.
 
@@ -196,10 +178,7 @@ def decrypt(session: Session, path: Path, key_file: Path | None, target: Path) -
     souverixctl backup decrypt global.tar.age --key-file backup-key.txt --out global.tar
     tar --extract --to-stdout --file global.tar files/configuration
     """
-    with (
-        _open_backup(path, key_file) as reader,
-        create_file_atomically(target, private=True) as file,
-    ):
+    with _open_backup(path, key_file) as reader, create_file_atomically(target, private=True) as file:
         file.writelines(reader.archive())
     session.output.line(f"wrote {target}")
 
@@ -229,9 +208,7 @@ def _open_backup(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
         try:
             yield BackupReader(file, key)
         except BackupEncrypted as error:
-            raise BadInput(
-                f"{path} is encrypted", "pass the private key with --key-file"
-            ) from error
+            raise BadInput(f"{path} is encrypted", "pass the private key with --key-file") from error
         except InvalidBackup as error:
             raise IntegrityError(f"{path}: {error}") from error
 
@@ -247,9 +224,7 @@ def _show_manifest(session: Session, path: Path, backup: backup_pb2.Backup) -> N
         if not backup.encryption.recipient:
             encryption_status = "encrypted in a format specific to the controller's version"
     session.output.line(str(path))
-    session.output.line(
-        f"  {backup.controller} ({backup.domain}), replica {backup.replica}, release {backup.release}"
-    )
+    session.output.line(f"  {backup.controller} ({backup.domain}), replica {backup.replica}, release {backup.release}")
     session.output.line(f"  created {format_time(backup.create_time)}, {encryption_status}")
     session.output.line(
         f"  event log with {format_count(backup.commits, 'commit')}, "

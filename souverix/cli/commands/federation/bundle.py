@@ -51,29 +51,12 @@ group = Verbs(
 
 
 @group.command("export")
+@option("--to CONTROLLER", "Controller ID or domain ID of the recipient.", "audience", required=True)
+@option("--out DIR", "Output directory. Created if it does not exist.", "directory", default=".", type=FILE)
 @option(
-    "--to CONTROLLER", "Controller ID or domain ID of the recipient.", "audience", required=True
+    "--volume-size SIZE", "Split the bundle into files of at most SIZE, such as 100MB.", "volume_bytes", type=parse_size
 )
-@option(
-    "--out DIR",
-    "Output directory. Created if it does not exist.",
-    "directory",
-    default=".",
-    type=FILE,
-)
-@option(
-    "--volume-size SIZE",
-    "Split the bundle into files of at most SIZE, such as 100MB.",
-    "volume_bytes",
-    type=parse_size,
-)
-@option(
-    "--valid-for DURATION",
-    "Time until the bundle expires.",
-    "validity",
-    type=parse_duration,
-    default="30d",
-)
+@option("--valid-for DURATION", "Time until the bundle expires.", "validity", type=parse_duration, default="30d")
 @option(
     "--encrypt-to KEY",
     "Encrypt the bundle to the recipient's public key, as printed by `bundle new-key`.",
@@ -81,16 +64,10 @@ group = Verbs(
     type=parse_public_key,
 )
 @option("--full", "Include all data, even if the recipient has already acknowledged it.")
-@option(
-    "--with-payload DIGEST",
-    "Also include this payload or image. Repeatable.",
-    "payloads",
-    multiple=True,
-)
+@option("--with-payload DIGEST", "Also include this payload or image. Repeatable.", "payloads", multiple=True)
 @option(
     "--without-payload DIGEST",
-    "Exclude this payload or image. Use `all` to exclude every payload not listed with "
-    "--with-payload. Repeatable.",
+    "Exclude this payload or image. Use `all` to exclude every payload not listed with --with-payload. Repeatable.",
     "without_payloads",
     multiple=True,
 )
@@ -133,11 +110,7 @@ def fetch_export(
         for reply in replies:
             if reply.HasField("progress"):
                 progress_report = reply.progress
-                progress.update(
-                    task,
-                    completed=progress_report.events,
-                    total=progress_report.events_total or None,
-                )
+                progress.update(task, completed=progress_report.events, total=progress_report.events_total or None)
                 total_payload_bytes = progress_report.payload_bytes_total
                 progress.update(
                     payload_task,
@@ -208,9 +181,7 @@ def create_file_atomically(
         partial.unlink(missing_ok=True)
 
 
-def _show_export(
-    session: Session, summary: controller_pb2.ExportSummary, audience: str, paths: Sequence[Path]
-) -> None:
+def _show_export(session: Session, summary: controller_pb2.ExportSummary, audience: str, paths: Sequence[Path]) -> None:
     for path in paths:
         session.output.line(str(path))
     for resources in summary.resources:
@@ -236,9 +207,7 @@ def _show_export(
     "Pause the rollouts in this controller's subtree before any node can start them. Requires the domain-admin role.",
 )
 @option("-y --yes", "Import without listing the changes and asking for confirmation.")
-def import_(
-    session: Session, files: Sequence[Path], check_only: bool, pause_rollouts: bool, yes: bool
-) -> None:
+def import_(session: Session, files: Sequence[Path], check_only: bool, pause_rollouts: bool, yes: bool) -> None:
     """Import bundle files into the controller.
 
     On a terminal, the command first lists the changes and asks for confirmation.

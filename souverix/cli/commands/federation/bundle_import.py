@@ -8,13 +8,7 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.bundles import (
-    CHUNK_BYTES,
-    RECOVERY_REASONS,
-    BundleFiles,
-    find_blocked,
-    read_header,
-)
+from souverix.cli.bundles import CHUNK_BYTES, RECOVERY_REASONS, BundleFiles, find_blocked, read_header
 from souverix.cli.commands.federation.bundle_review import format_pauses, format_preview
 from souverix.cli.output.output import Cell, as_document, escape_unprintable
 from souverix.cli.results import enum_cell
@@ -103,9 +97,7 @@ class BundleImport:
         while bundle.files:
             if not (responses := self._try_preview(bundle.files)):
                 continue
-            results = {
-                path: each.result for path, each in zip(bundle.files, responses, strict=False)
-            }
+            results = {path: each.result for path, each in zip(bundle.files, responses, strict=False)}
             if not bundle.defer_blocked(results):
                 return results, responses[-1].preview
         return {}, controller_pb2.ImportPreview()
@@ -122,9 +114,7 @@ class BundleImport:
             return []
         return responses
 
-    def _upload(
-        self, paths: Sequence[Path], *, check_only: bool
-    ) -> Iterator[controller_pb2.ImportBundleResponse]:
+    def _upload(self, paths: Sequence[Path], *, check_only: bool) -> Iterator[controller_pb2.ImportBundleResponse]:
         """Uploads files in one call. Yields each file's result, and with `check_only` also the preview."""
         names = [escape_unprintable(path.name) for path in paths]
         with self._output.progress() as progress:
@@ -162,8 +152,7 @@ class BundleImport:
                 if response_count == len(paths) + check_only:
                     return
         raise ClientError(
-            f"the controller did not report the result for {paths[-1]}",
-            "it is safe to run the command again",
+            f"the controller did not report the result for {paths[-1]}", "it is safe to run the command again"
         )
 
     def _print_preview(self, results: _Results, preview: controller_pb2.ImportPreview) -> None:
@@ -192,13 +181,9 @@ class BundleImport:
         self._output.line(*self._describe_result(path, result, "applied"))
         for payload in result.payloads:
             stored = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} stored"
-            self._output.note(
-                f"{_get_payload_kind(result, payload.digest)} {payload.digest}: {stored}"
-            )
+            self._output.note(f"{_get_payload_kind(result, payload.digest)} {payload.digest}: {stored}")
 
-    def _describe_result(
-        self, path: Path, result: controller_pb2.ImportResult, verb: str
-    ) -> Iterator[Cell]:
+    def _describe_result(self, path: Path, result: controller_pb2.ImportResult, verb: str) -> Iterator[Cell]:
         yield f"{path.name}:"
         yield enum_cell(result, "outcome")
         yield f"{format_count(result.events_applied, 'event')} {verb}, {result.events_repeated} already known"

@@ -27,21 +27,14 @@ from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.files import write_file
-from souverix.trust.keys import (
-    MAX_KEY_BYTES,
-    EncryptionKey,
-    read_encryption_key,
-    to_pem,
-)
+from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey, read_encryption_key, to_pem
 from souverix.v1 import signing_key_pb2
 
 
 class _AcceptAllVerifier:
     """A verifier that accepts every signature, for reading a manifest without verifying it."""
 
-    def verify_signature(
-        self, controller: str, key_id: str, message: bytes, signature: bytes
-    ) -> bool:
+    def verify_signature(self, controller: str, key_id: str, message: bytes, signature: bytes) -> bool:
         """Accepts `signature` without checking it against `message` or the controller's key."""
         return True
 
@@ -88,8 +81,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
 def to_integrity_error(path: Path, error: InvalidBundle) -> IntegrityError:
     """Converts a bundle validation error into an `IntegrityError`."""
     return IntegrityError(
-        f"{path}: {error.reason.value}: {error}",
-        "copy the file again from its source, or export again",
+        f"{path}: {error.reason.value}: {error}", "copy the file again from its source, or export again"
     )
 
 
@@ -97,8 +89,7 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
     event_count = sum(segment.events for segment in manifest.segments)
     session.output.line(f"{path}: not verified")
     session.output.line(
-        f"  from {manifest.exporter} ({manifest.exporter_domain}) for {manifest.audience}"
-        f" ({manifest.audience_domain})"
+        f"  from {manifest.exporter} ({manifest.exporter_domain}) for {manifest.audience} ({manifest.audience_domain})"
     )
     session.output.line(
         f"  set {manifest.set_id}, volume {manifest.volume} of {manifest.volumes}, counter {manifest.counter}"
@@ -141,14 +132,8 @@ def format_root_chain(manifest: bundle_pb2.Manifest) -> str:
     type=parse_public_key,
     required=True,
 )
-@option(
-    "--key-file FILE",
-    "The recipient's private key, for encrypted bundles.",
-    type=FILE,
-)
-def verify(
-    session: Session, files: Sequence[Path], exporter_key: bytes, key_file: Path | None
-) -> None:
+@option("--key-file FILE", "The recipient's private key, for encrypted bundles.", type=FILE)
+def verify(session: Session, files: Sequence[Path], exporter_key: bytes, key_file: Path | None) -> None:
     """Verify each bundle's signature, hashes, declared event ranges, hash chains and root key chain.
 
     Only a controller can check that a bundle is consistent with its event log and that the signing key has not been

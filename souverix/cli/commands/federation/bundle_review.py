@@ -28,10 +28,7 @@ _NOUNS = {
     "controllers": ("controller", "controllers"),
 }
 
-_PARTICIPLES = {
-    controller_pb2.BUNDLE_OPERATION_CREATE: "created",
-    controller_pb2.BUNDLE_OPERATION_DELETE: "deleted",
-}
+_PARTICIPLES = {controller_pb2.BUNDLE_OPERATION_CREATE: "created", controller_pb2.BUNDLE_OPERATION_DELETE: "deleted"}
 
 
 def format_preview(preview: controller_pb2.ImportPreview) -> Iterator[str]:

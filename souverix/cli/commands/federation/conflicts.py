@@ -46,10 +46,7 @@ CONFLICTS = Resource(
     metavar="CONFLICT",
     example="51ab…",
     columns=COLUMNS,
-    filters=(
-        option("--open", "Show only unresolved conflicts.", "states", flag_value="OPEN"),
-        options.as_of_option,
-    ),
+    filters=(option("--open", "Show only unresolved conflicts.", "states", flag_value="OPEN"), options.as_of_option),
 )
 CONFLICTS.add_get(
     "A conflict occurs when the same key is written concurrently. All values are retained, and the "
@@ -75,11 +72,7 @@ def describe_conflict(session: Session, name: str) -> None:
         return
     output.line()
     if comparison.base_retained:
-        rows = [
-            (side.controller, *row)
-            for side in comparison.sides
-            for row in _build_diff_rows(side.diff)
-        ]
+        rows = [(side.controller, *row) for side in comparison.sides for row in _build_diff_rows(side.diff)]
         rows += [("(current value)", *row) for row in _build_diff_rows(comparison.current)]
         output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
     else:
@@ -95,9 +88,7 @@ def describe_conflict(session: Session, name: str) -> None:
     elif comparison.base_retained:
         output.line(f"cannot keep both: {comparison.merge_blocker}")
     if conflict.aspect == aspect_names.AUTHORITY:
-        output.note(
-            f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER"
-        )
+        output.note(f"to resolve it: souverixctl federation transfer-authority {conflict.domain} --to CONTROLLER")
     else:
         output.note(f"to keep one value: {command} --winner CONTROLLER --sequence SEQUENCE")
 
@@ -130,9 +121,7 @@ def resolve_conflict(session: Session, keep_both: bool, **option_values: Any) ->
     souverixctl set conflict 51ab… --keep-both
     souverixctl set conflict 51ab… --winner edge-zone-a1-control
     """
-    if keep_both == bool(option_values["controller"]) or (
-        keep_both and option_values["sequence"] is not None
-    ):
+    if keep_both == bool(option_values["controller"]) or (keep_both and option_values["sequence"] is not None):
         raise BadInput(
             "exactly one resolution method is required",
             "use either --keep-both, or --winner with an optional --sequence",
@@ -154,6 +143,4 @@ def resolve_conflict(session: Session, keep_both: bool, **option_values: Any) ->
 def _can_change_many_nodes(conflict: conflict_pb2.Conflict) -> bool:
     """Returns whether the conflict is in a policy, rollout or domain spec, all of which apply to a whole subtree."""
     path = conflict.resource.removeprefix(f"domains/{conflict.domain}/")
-    return (
-        path.startswith(("policies/", "rollouts/")) or conflict.aspect == aspect_names.DOMAIN_SPEC
-    )
+    return path.startswith(("policies/", "rollouts/")) or conflict.aspect == aspect_names.DOMAIN_SPEC

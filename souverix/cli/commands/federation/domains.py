@@ -17,14 +17,7 @@ from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import NodeImpact, Resource
-from souverix.cli.results import (
-    Columns,
-    flags_cell,
-    format_due_time,
-    labels,
-    present_rows,
-    print_data_age,
-)
+from souverix.cli.results import Columns, flags_cell, format_due_time, labels, present_rows, print_data_age
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
@@ -69,10 +62,7 @@ def parse_freeze(text: str) -> domain_pb2.ChangeFreeze:
     if allows_emergencies:
         reason = reason.partition(" ")[2]
     if not slash or not reason:
-        raise BadInput(
-            f"invalid freeze {text!r}",
-            "use 'START/END REASON', such as '2026-12-20/2027-01-02 holidays'",
-        )
+        raise BadInput(f"invalid freeze {text!r}", "use 'START/END REASON', such as '2026-12-20/2027-01-02 holidays'")
     # Reject a mistyped modifier now. Otherwise the typo would only be noticed during an emergency, when the site may be
     # disconnected.
     if reason.startswith("+") or _LOCAL_EMERGENCIES in reason:
@@ -96,28 +86,19 @@ def parse_child_limit(text: str) -> child_limit_pb2.ChildLimit:
     for assignment in limits:
         name, _, size = assignment.partition("=")
         if name not in _CHILD_LIMITS:
-            raise BadInput(
-                f"unknown child limit {assignment!r}", f"use one of: {', '.join(_CHILD_LIMITS)}"
-            )
+            raise BadInput(f"unknown child limit {assignment!r}", f"use one of: {', '.join(_CHILD_LIMITS)}")
         setattr(limit, _CHILD_LIMITS[name], parse_size(size))
     if not limits:
         raise BadInput(
-            f"child limit {text!r} does not specify any limits",
-            f"use a value such as '{child} events=1000000'",
+            f"child limit {text!r} does not specify any limits", f"use a value such as '{child} events=1000000'"
         )
     return limit
 
 
-_CHILD_LIMITS = {
-    "events": "events_per_day",
-    "bytes": "event_bytes_per_day",
-    "blobs": "blob_bytes_per_day",
-}
+_CHILD_LIMITS = {"events": "events_per_day", "bytes": "event_bytes_per_day", "blobs": "blob_bytes_per_day"}
 
 
-def _make_list_callback(
-    parse: Callable[[str], Any],
-) -> Callable[[Any, Any, Sequence[str]], Sequence[Any]]:
+def _make_list_callback(parse: Callable[[str], Any]) -> Callable[[Any, Any, Sequence[str]], Sequence[Any]]:
     """Returns a click callback that parses each value of a repeatable option. The value "none" clears the field."""
 
     def parse_all(context: click.Context, option: click.Parameter, texts: Sequence[str]) -> Any:
@@ -130,18 +111,10 @@ def _make_list_callback(
     return parse_all
 
 
-def _format_inherited_requirement_warning(
-    domain: domain_pb2.Domain, option_values: Mapping[str, Any]
-) -> str:
+def _format_inherited_requirement_warning(domain: domain_pb2.Domain, option_values: Mapping[str, Any]) -> str:
     """Returns a warning if the user disabled a requirement that an ancestor domain still enforces."""
-    if option_values.get("requires_approval") is False and domain.approval_domain not in (
-        "",
-        domain.id,
-    ):
-        return (
-            f"changes in {domain.id} still need approval, because its ancestor {domain.approval_domain} "
-            "requires it"
-        )
+    if option_values.get("requires_approval") is False and domain.approval_domain not in ("", domain.id):
+        return f"changes in {domain.id} still need approval, because its ancestor {domain.approval_domain} requires it"
     ancestor = domain.hardware_keys_domain
     if option_values.get("requires_hardware_keys") is False and ancestor not in ("", domain.id):
         return f"nodes in {domain.id} still need hardware keys, because its ancestor {ancestor} requires them"
@@ -152,14 +125,8 @@ def _print_plan(session: Session, before: domain_pb2.Domain, after: domain_pb2.D
     """Prints how many nodes can change if an update ends observe-only mode. Raises `ApiError`."""
     if before.spec.observe_only and not after.spec.observe_only:
         count = Subtree(before.id, "drift.state != IN_SPEC").count(session)
-        nodes = (
-            "an unknown number of nodes"
-            if count is None
-            else f"up to {format_count(count, 'node')}"
-        )
-        session.output.line(
-            f"plan: releases the waiting changes of {nodes}, and any waiting jobs and commands"
-        )
+        nodes = "an unknown number of nodes" if count is None else f"up to {format_count(count, 'node')}"
+        session.output.line(f"plan: releases the waiting changes of {nodes}, and any waiting jobs and commands")
         session.output.note(f"to list the nodes, run `souverixctl get drift domains/{before.id}`")
 
 
@@ -267,9 +234,7 @@ DOMAINS = Resource(
     ),
     reading={"view": "SUMMARY"},
     node_impact=NodeImpact(
-        methods=("Update",),
-        fields=("drift_correction", "observe_only", "quarantine"),
-        print_plan=_print_plan,
+        methods=("Update",), fields=("drift_correction", "observe_only", "quarantine"), print_plan=_print_plan
     ),
     warning=_format_inherited_requirement_warning,
     headline=describe_air_gap,
@@ -362,14 +327,9 @@ def get_domains(session: Session, name: str, **option_values: Any) -> None:
         return
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     if option_values["retired"]:
-        listing.send_list(
-            session, request, option_values, RETIRED_COLUMNS, "no retired domains", name
-        )
+        listing.send_list(session, request, option_values, RETIRED_COLUMNS, "no retired domains", name)
         return
-    print_data_age(
-        session,
-        listing.send_list(session, request, option_values, DOMAINS.columns, "no domains", name),
-    )
+    print_data_age(session, listing.send_list(session, request, option_values, DOMAINS.columns, "no domains", name))
 
 
 @verbs.create.command("domain")
@@ -393,6 +353,4 @@ def create_domain(session: Session, id: str, file: str | None, **option_values: 
             "specify both, as in `souverixctl create domain edge-zone-a3 --parent region-a`",
         )
     reply = send(session, request, option_values)
-    DOMAINS.present_write(
-        session, reply, reply.domain.name, f"created under {request.spec.parent}", option_values
-    )
+    DOMAINS.present_write(session, reply, reply.domain.name, f"created under {request.spec.parent}", option_values)

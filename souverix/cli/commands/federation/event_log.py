@@ -41,8 +41,7 @@ COLUMNS: Columns = {
 @click.argument("name", metavar="[EVENT]", required=False)
 @options.scope_options
 @option(
-    "--resource NAME",
-    "Filter by full resource name, such as nodes/n1, commands/ID or domains/north/policies/radio.",
+    "--resource NAME", "Filter by full resource name, such as nodes/n1, commands/ID or domains/north/policies/radio."
 )
 @option("--writer CONTROLLER", "Filter by the controller that wrote the event.")
 @option(
@@ -71,8 +70,7 @@ def get_event_log(session: Session, name: str | None, **option_values: Any) -> N
         return
     if any(map(option_values.get, _LIST_OPTIONS)):
         raise BadInput(
-            "an event name cannot be combined with a filter or --watch",
-            "remove either the name or the option",
+            "an event name cannot be combined with a filter or --watch", "remove either the name or the option"
         )
     reply = session.connection.call(controller_pb2.GetLogEventRequest(name=name))
     if session.output.prints_names:

@@ -33,14 +33,8 @@ COLUMNS: Columns = {
 
 def _describe_pending_work(move: move_pb2.Move) -> list[str]:
     """Lists the node migrations and retirement confirmations that are still pending after a domain move."""
-    pending_confirmations = (
-        move.open_writers and f"{', '.join(move.open_writers)} to confirm the retirement"
-    )
-    return [
-        description
-        for description in (_describe_pending_nodes(move), pending_confirmations)
-        if description
-    ]
+    pending_confirmations = move.open_writers and f"{', '.join(move.open_writers)} to confirm the retirement"
+    return [description for description in (_describe_pending_nodes(move), pending_confirmations) if description]
 
 
 def _describe_pending_nodes(move: move_pb2.Move) -> str:
@@ -66,11 +60,7 @@ def get_move(session: Session, domain: str) -> None:
 @click.command("move", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
 @option("--new-parent DOMAIN", "The new parent domain.", "parent")
-@option(
-    "--as ID",
-    "ID of the successor domain to create. The ID must never have been used.",
-    "successor",
-)
+@option("--as ID", "ID of the successor domain to create. The ID must never have been used.", "successor")
 @option("--reason TEXT", "Reason to record in the audit log.")
 @option("--cancel", "Cancel the move. Only possible before the successor domain has been created.")
 @option(
@@ -101,9 +91,7 @@ def move(session: Session, **option_values: Any) -> None:
     if option_values["cancel"]:
         cancel_request = move_pb2.CancelMoveRequest()
         apply_options(cancel_request, option_values)
-        present_write(
-            session, session.connection.call(cancel_request), f"move of {domain} cancelled"
-        )
+        present_write(session, session.connection.call(cancel_request), f"move of {domain} cancelled")
         return
     if option_values["close"]:
         close_request = move_pb2.CloseMoveRequest()
@@ -115,9 +103,7 @@ def move(session: Session, **option_values: Any) -> None:
     request = move_pb2.StartMoveRequest()
     apply_options(request, option_values)
     preview = confirmation.dry_run(session, request)
-    for effect in (
-        preview.effects if session.output.is_table or not option_values["validate_only"] else ()
-    ):
+    for effect in preview.effects if session.output.is_table or not option_values["validate_only"] else ():
         session.output.note(effect, "")
     warn_about_exposed_secrets(session, domain)
     if option_values["validate_only"]:
@@ -126,10 +112,7 @@ def move(session: Session, **option_values: Any) -> None:
     confirmation.confirm(session, preview.node_count, option_values)
     session.connection.call(request)
     reply = _wait_for_move(
-        session,
-        domain,
-        option_values["wait_for_nodes"],
-        duration_seconds(option_values["wait_timeout"]),
+        session, domain, option_values["wait_for_nodes"], duration_seconds(option_values["wait_timeout"])
     )
 
     def show() -> None:
@@ -140,27 +123,17 @@ def move(session: Session, **option_values: Any) -> None:
     present(session, reply, show)
 
 
-def _wait_for_move(
-    session: Session, domain: str, wait_for_nodes: bool, timeout_s: float
-) -> move_pb2.GetMoveResponse:
+def _wait_for_move(session: Session, domain: str, wait_for_nodes: bool, timeout_s: float) -> move_pb2.GetMoveResponse:
     """Prints progress until the move completes. Raises `WaitedTooLong`, `BadInput` or `ApiError`."""
     deadline_s, last_status = time.monotonic() + timeout_s, ""
     while True:
-        reply: move_pb2.GetMoveResponse = session.connection.call(
-            move_pb2.GetMoveRequest(domain=domain)
-        )
+        reply: move_pb2.GetMoveResponse = session.connection.call(move_pb2.GetMoveRequest(domain=domain))
         if reply.move.phase == move_pb2.MOVE_PHASE_CANCELLED:
-            raise BadInput(
-                f"the move of {domain} was cancelled; the domain keeps its current parent"
-            )
-        waiting_for = reply.move.waiting_for or (
-            _describe_pending_nodes(reply.move) if wait_for_nodes else ""
-        )
+            raise BadInput(f"the move of {domain} was cancelled; the domain keeps its current parent")
+        waiting_for = reply.move.waiting_for or (_describe_pending_nodes(reply.move) if wait_for_nodes else "")
         if not waiting_for:
             return reply
-        if (
-            status := f"{enum_field_name(reply.move, 'phase')}: waiting for {waiting_for}"
-        ) != last_status:
+        if (status := f"{enum_field_name(reply.move, 'phase')}: waiting for {waiting_for}") != last_status:
             session.output.note(last_status := status)
         if time.monotonic() >= deadline_s:
             raise WaitedTooLong(

@@ -55,9 +55,7 @@ def list_outages(session: Session, **option_values: Any) -> None:
     souverixctl get outages edge-zone-a1
     """
     request = outage_pb2.ListOutagesRequest()
-    reply = listing.send_list(
-        session, request, option_values, COLUMNS, "no outages recorded on this controller"
-    )
+    reply = listing.send_list(session, request, option_values, COLUMNS, "no outages recorded on this controller")
     for gap in dict.fromkeys(reply.gaps):
         session.output.warn(gap)
 
@@ -71,12 +69,7 @@ def list_outages(session: Session, **option_values: Any) -> None:
     "time",
     type=time_ago,
 )
-@option(
-    "--limit N",
-    "Maximum number of decisions to show; 0 means all.",
-    type=click.IntRange(min=0),
-    default=1000,
-)
+@option("--limit N", "Maximum number of decisions to show; 0 means all.", type=click.IntRange(min=0), default=1000)
 def describe_outage(session: Session, **option_values: Any) -> None:
     """Show the decisions made on both sides during an outage, with the resulting conflicts and pending work.
 
@@ -120,11 +113,7 @@ def _show_report(session: Session, report: outage_pb2.ExplainOutageResponse) -> 
     print_heading("Undelivered commands", consequences.undelivered_commands)
     for command in consequences.undelivered_commands:
         print_line(f"  {command.name}", command.domain, _format_counts(command.deliveries))
-    backlog = (
-        (_format_counts(consequences.backlog) or "none")
-        if consequences.HasField("backlog")
-        else "unknown"
-    )
+    backlog = (_format_counts(consequences.backlog) or "none") if consequences.HasField("backlog") else "unknown"
     print_line()
     print_line(f"Outgoing backlog: {backlog}")
 
@@ -133,20 +122,12 @@ def _show_decision(session: Session, decision: outage_pb2.OutageDecision) -> Non
     """Prints a change made during an outage, with its author, reason and modified fields."""
     print_line, entry, record = session.output.line, decision.entry, decision.entry.record
     time = format_time(entry.time)
-    print_line(
-        f"  {time}", record.principal, f"{record.verb} {record.resource}", f"at {entry.controller}"
-    )
-    fallback = (
-        f"not available on this controller; query {entry.controller}"
-        if decision.derived
-        else "not recorded"
-    )
+    print_line(f"  {time}", record.principal, f"{record.verb} {record.resource}", f"at {entry.controller}")
+    fallback = f"not available on this controller; query {entry.controller}" if decision.derived else "not recorded"
     print_line(f"    reason: {record.justification or record.message or fallback}")
     for text in format_audit_changes(entry):
         print_line(f"    {text}")
 
 
 def _format_counts(message: Any) -> str:
-    return ", ".join(
-        f"{field.name.replace('_', ' ')} {count}" for field, count in message.ListFields()
-    )
+    return ", ".join(f"{field.name.replace('_', ' ')} {count}" for field, count in message.ListFields())

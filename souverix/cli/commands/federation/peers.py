@@ -16,12 +16,7 @@ from rich.tree import Tree
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.air_gap import describe_air_gap, format_changes
-from souverix.cli.commands.federation.authority import (
-    format_autonomy,
-    format_sync_strategy,
-    retire,
-    transfer,
-)
+from souverix.cli.commands.federation.authority import format_autonomy, format_sync_strategy, retire, transfer
 from souverix.cli.commands.federation.controllers import format_lease
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.federation.moves import move
@@ -44,13 +39,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, WaitedTooLong
-from souverix.formatting import (
-    enum_field_name,
-    format_availability,
-    format_count,
-    format_duration,
-    format_size,
-)
+from souverix.formatting import enum_field_name, format_availability, format_count, format_duration, format_size
 from souverix.settings.options import option
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, replica_pb2
 
@@ -79,10 +68,7 @@ def _format_limit_usage(peer: controller_pb2.Peer) -> Text:
     """
     if peer.limit_waits:
         longest_wait = max(peer.limit_waits, key=lambda wait: wait.until_time.ToNanoseconds())
-        return styled(
-            f"throttled until {format_time(longest_wait.until_time)}: {longest_wait.reason}",
-            "yellow",
-        )
+        return styled(f"throttled until {format_time(longest_wait.until_time)}: {longest_wait.reason}", "yellow")
     usage_ratios = [use.used / use.limit for use in peer.limit_uses]
     return styled(f"{max(usage_ratios):.0%}" if usage_ratios else "")
 
@@ -111,19 +97,11 @@ PEER_COLUMNS: Columns = {
 STREAM_COLUMNS: Columns = {
     **STREAM_KEY_COLUMNS,
     "RECEIVED": "received",
-    "APPLIED": lambda row: styled(
-        str(row.applied), "" if row.applied == row.received else "yellow"
-    ),
+    "APPLIED": lambda row: styled(str(row.applied), "" if row.applied == row.received else "yellow"),
     "WAITING FOR": "pending_reason",
-    "UNAPPLIED": lambda row: styled(
-        str(row.unapplied_batches), "red" if row.unapplied_batches else ""
-    ),
+    "UNAPPLIED": lambda row: styled(str(row.unapplied_batches), "red" if row.unapplied_batches else ""),
 }
-LAG_COLUMNS: Columns = {
-    "FROM": exact_time("start_time"),
-    "BEHIND": "behind",
-    "PENDING EVENTS": "waiting_events",
-}
+LAG_COLUMNS: Columns = {"FROM": exact_time("start_time"), "BEHIND": "behind", "PENDING EVENTS": "waiting_events"}
 #: The maximum number of rows that `federation lag` prints.
 MAX_LAG_ROWS = 60
 
@@ -149,9 +127,7 @@ def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     if not behind_s and not event_count:
         return _NO_LAG
     backlog_breakdown = ", ".join(
-        format_count(count, "message")
-        if field.name == "messages"
-        else f"{count} {field.name.removesuffix('_updates')}"
+        format_count(count, "message") if field.name == "messages" else f"{count} {field.name.removesuffix('_updates')}"
         for field, count in lag.backlog.ListFields()
     )
     text = f"{format_duration(behind_s)} behind, {format_count(event_count, 'event')}"
@@ -218,9 +194,7 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     return Text("\n  ").join([*lines, _format_peer(peer)] if peer is not None else lines)
 
 
-def build_domain_trees(
-    domains: Iterable[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()
-) -> list[Tree]:
+def build_domain_trees(domains: Iterable[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()) -> list[Tree]:
     """Arranges domains into trees. Returns more than one tree if some parents are not visible to the caller."""
     peers_by_domain = {peer.domain: peer for peer in peers}
     trees: list[Tree] = []
@@ -302,8 +276,7 @@ def status(session: Session, domain: str) -> None:
         )
     if controller_status.leader:
         session.output.line(
-            f"lease {format_lease(controller_status)}",
-            f"fencing token {controller_status.fencing_token}",
+            f"lease {format_lease(controller_status)}", f"fencing token {controller_status.fencing_token}"
         )
     else:
         session.output.line(f"lease holder {controller_status.leader_address or 'unknown'}")
@@ -315,9 +288,7 @@ def status(session: Session, domain: str) -> None:
         f"applied {controller_status.applied_offset} of {controller_status.next_offset}",
     )
     session.output.line(
-        f"sync {format_sync_strategy(controller_status.sync)}"
-        if controller_status.HasField("sync")
-        else "no parent",
+        f"sync {format_sync_strategy(controller_status.sync)}" if controller_status.HasField("sync") else "no parent",
         f"{format_count(controller_status.connected_nodes, 'node')} connected",
     )
     if controller_status.HasField("log_storage"):
@@ -343,9 +314,7 @@ def _fetch_peers_and_replicas(
     except ApiError as error:
         if error.code is not StatusCode.PERMISSION_DENIED:
             raise
-        session.output.note(
-            "replicas and links are hidden because you have no role in the controller's own domain"
-        )
+        session.output.note("replicas and links are hidden because you have no role in the controller's own domain")
         return controller_pb2.ListPeersResponse(), replica_pb2.ListReplicasResponse()
 
 
@@ -380,9 +349,7 @@ def list_peers(session: Session) -> None:
 
 @group.command("lag", short_help="Show a domain's replication lag over time.")
 @click.argument("domain")
-@option(
-    "--last DURATION", "Length of the period to show, up to 30d.", type=parse_duration, default="1h"
-)
+@option("--last DURATION", "Length of the period to show, up to 30d.", type=parse_duration, default="1h")
 def show_lag(session: Session, domain: str, last: Duration) -> None:
     """Show how far a domain lagged behind this controller over time, and how many events were queued for it.
 
@@ -398,9 +365,7 @@ def show_lag(session: Session, domain: str, last: Duration) -> None:
     present_rows(session, reply, LAG_COLUMNS, reply.points, "no lag measurements in this period")
 
 
-@verbs.get.command(
-    "streams", short_help="List event streams with their received and applied positions."
-)
+@verbs.get.command("streams", short_help="List event streams with their received and applied positions.")
 @options.scope_options
 @listing.options()
 def list_streams(session: Session, **option_values: Any) -> None:
@@ -428,20 +393,11 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
     peak_backlog = 0
     with session.output.progress() as progress:
         task = progress.add_task("opening a session", total=None)
-        for reply in session.connection.stream(
-            request, duration_seconds(wait_timeout) + SYNC_MARGIN_S
-        ):
+        for reply in session.connection.stream(request, duration_seconds(wait_timeout) + SYNC_MARGIN_S):
             backlog = count_backlog(reply.parent.lag)
             peak_backlog = max(peak_backlog, backlog)
-            description = (
-                f"{enum_field_name(reply.parent, 'state').lower()}: {format_lag(reply.parent.lag)}"
-            )
-            progress.update(
-                task,
-                total=peak_backlog or None,
-                completed=peak_backlog - backlog,
-                description=description,
-            )
+            description = f"{enum_field_name(reply.parent, 'state').lower()}: {format_lag(reply.parent.lag)}"
+            progress.update(task, total=peak_backlog or None, completed=peak_backlog - backlog, description=description)
     # Some sync modes close the session after syncing, so the link state is only meaningful if the sync is incomplete.
     text = styled("in sync", "green") if reply.in_sync else enum_cell(reply.parent, "state")
     detail = "both sides have the same events" if reply.in_sync else format_lag(reply.parent.lag)

@@ -38,10 +38,7 @@ MEMBER_COLUMNS: Columns = {
     "Retire the specified controller's domain and its subtree. This cannot be undone. Repeatable.",
     multiple=True,
 )
-@option(
-    "--void-writes",
-    "Invalidate all events that the excluded controllers have sent since the restore.",
-)
+@option("--void-writes", "Invalidate all events that the excluded controllers have sent since the restore.")
 @option("--replace-key", "Rotate the domain's secret encryption key. Implied by --exclude.")
 @option("--reason TEXT", "Reason to record in the audit log. Required unless --dry-run is set.")
 @option("-y --yes", "Skip the confirmation prompt. Required if stdin is not a terminal.")
@@ -61,9 +58,7 @@ def confirm_membership(session: Session, **option_values: Any) -> None:
     request = controller_pb2.ConfirmMembershipRequest()
     apply_options(request, option_values)
     if not (request.reason or request.validate_only):
-        raise BadInput(
-            "a reason is required to confirm membership", "add --reason, or preview with --dry-run"
-        )
+        raise BadInput("a reason is required to confirm membership", "add --reason, or preview with --dry-run")
     reply = dry_run(session, request)
     if session.output.is_table:
         _show_preview(session, reply)

@@ -17,9 +17,7 @@ from souverix.v1 import replica_pb2
 
 REPLICA_COLUMNS: Columns = {
     "REPLICA": "id",
-    "LEADER": lambda replica: (
-        ("yes" if replica.is_leader else "no") if replica.liveness else "unknown"
-    ),
+    "LEADER": lambda replica: ("yes" if replica.is_leader else "no") if replica.liveness else "unknown",
     "STATUS": lambda replica: enum_field_name(replica, "liveness") or "unknown",
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
@@ -39,9 +37,7 @@ def list_replicas(session: Session, **option_values: Any) -> None:
     \b
     souverixctl get replicas
     """
-    reply = send_list(
-        session, replica_pb2.ListReplicasRequest(), option_values, REPLICA_COLUMNS, "no replicas"
-    )
+    reply = send_list(session, replica_pb2.ListReplicasRequest(), option_values, REPLICA_COLUMNS, "no replicas")
     if session.output.is_table:
         session.output.note(format_availability(reply))
 
@@ -58,6 +54,4 @@ def delete_replica(session: Session, **option_values: Any) -> None:
     souverixctl delete replica r2
     """
     reply = send(session, replica_pb2.DeleteReplicaRequest(), option_values)
-    present(
-        session, reply, lambda: session.output.line(f"replica {option_values['replica']} deleted")
-    )
+    present(session, reply, lambda: session.output.line(f"replica {option_values['replica']} deleted"))

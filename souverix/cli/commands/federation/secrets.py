@@ -41,10 +41,7 @@ _DISK_CONTENTS = (
 
 @verbs.get.command("secrets")
 @options.scope_options
-@option(
-    "--exposed",
-    "List only unchanged secrets that a revoked controller could read, including removed ones.",
-)
+@option("--exposed", "List only unchanged secrets that a revoked controller could read, including removed ones.")
 @listing.options(secret_pb2.ListSecretsRequest)
 def list_secrets(session: Session, **option_values: Any) -> None:
     """List the secret fields in policies, jobs and node overrides. Values are not shown.
@@ -76,18 +73,14 @@ def warn_about_exposed_secrets(session: Session, departing_id: str) -> None:
     try:
         reply = listing.fetch_list(session, request, MAX_LISTED_SECRETS)
     except ApiError as error:  # A failed lookup must not block the revocation.
-        session.output.warn(
-            f"failed to list the secrets that {departing_id} can read: {error.message}"
-        )
+        session.output.warn(f"failed to list the secrets that {departing_id} can read: {error.message}")
         return
     removed_counts = Counter[tuple[str, str]]()
     for secret in reply.secrets:
         removed_counts[secret.resource, secret.field] += secret.removed
     for (resource, field), count in removed_counts.items():
         history = f" ({format_count(count, 'removed value')})" if count else ""
-        session.output.warn(
-            f"{departing_id} may still be able to read secret {field} in {resource}{history}"
-        )
+        session.output.warn(f"{departing_id} may still be able to read secret {field} in {resource}{history}")
     if reply.next_page_token:
         session.output.warn(f"only the first {MAX_LISTED_SECRETS} secret values are listed")
     if reply.secrets:

@@ -48,11 +48,7 @@ BATCH_COLUMNS: Columns = {
     "The child's CA certificate (ca.pem). Without it, the child cannot connect over TLS.",
     type=options.FILE,
 )
-@option(
-    "--parent DOMAIN",
-    "The parent domain. Default: this controller's domain.",
-    "spec__parent",
-)
+@option("--parent DOMAIN", "The parent domain. Default: this controller's domain.", "spec__parent")
 @option("--controller ID", "ID of the child controller. Default: DOMAIN-control.")
 @option(
     "--level",
@@ -66,10 +62,7 @@ BATCH_COLUMNS: Columns = {
     type=options.EnumChoice(domain_pb2.DomainKind),
 )
 @option("--master-of-record CONTROLLER", "The domain's master-of-record. Default: the child.")
-@option(
-    "--replace",
-    "Revoke the registered child's keys and CA, and trust these instead. Requires --reason.",
-)
+@option("--replace", "Revoke the registered child's keys and CA, and trust these instead. Requires --reason.")
 @autonomy_and_sync_options
 @options.reason_option
 @options.write_options
@@ -84,9 +77,7 @@ def register_child(session: Session, ca_cert: Path | None, **option_values: Any)
     """
     request = domain_pb2.RegisterChildRequest(autonomy=option_values.pop("autonomy"))
     if ca_cert is not None:
-        request.ca_certificate = to_der(
-            parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN_LENGTH + 1)[0]
-        )
+        request.ca_certificate = to_der(parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN_LENGTH + 1)[0])
     reply = send(session, request, option_values)
     action = "replaced" if request.replace else "registered"
     outcome = action if reply.receipt.positions else "unchanged"
@@ -95,16 +86,9 @@ def register_child(session: Session, ca_cert: Path | None, **option_values: Any)
 
 @group.command("change-key")
 @click.argument("controller", metavar="[CONTROLLER]", required=False)
+@option("--grant KEY", "Grant this public key, which CONTROLLER has printed.", "public_key", type=parse_public_key)
 @option(
-    "--grant KEY",
-    "Grant this public key, which CONTROLLER has printed.",
-    "public_key",
-    type=parse_public_key,
-)
-@option(
-    "--genesis FILE",
-    "For the root controller, the record in which the offline root key grants KEY.",
-    type=options.FILE,
+    "--genesis FILE", "For the root controller, the record in which the offline root key grants KEY.", type=options.FILE
 )
 @options.reason_option
 @options.write_options
@@ -133,9 +117,7 @@ def change_key(session: Session, genesis: Path | None, **option_values: Any) -> 
 
 def _prepare_key(session: Session, *, validate_only: bool) -> None:
     """Prints the public key that the controller wants to have granted."""
-    reply = send(
-        session, signing_key_pb2.PrepareSigningKeyRequest(), {"validate_only": validate_only}
-    )
+    reply = send(session, signing_key_pb2.PrepareSigningKeyRequest(), {"validate_only": validate_only})
 
     def show() -> None:
         status = f"{reply.controller} has key {reply.old_key_id}"
@@ -169,9 +151,7 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     request = signing_key_pb2.RevokeControllerRequest(controller=controller)
     warn_about_exposed_disk(session, controller)
     reply = send(session, request, option_values)
-    outcome = (
-        f"{controller}: revoked, {format_count(reply.voided_event_count, 'event')} invalidated"
-    )
+    outcome = f"{controller}: revoked, {format_count(reply.voided_event_count, 'event')} invalidated"
     if reply.voided_event_count:
         outcome += " (including any audit entries, which attention items do not count)"
     if reply.recovering and request.HasField("void_since"):
@@ -226,9 +206,7 @@ def list_unapplied(session: Session, **option_values: Any) -> None:
     souverixctl get unapplied-batches --domain edge-zone-a1
     """
     request = controller_pb2.ListUnappliedBatchesRequest()
-    send_list(
-        session, request, option_values, BATCH_COLUMNS, "all received events have been applied"
-    )
+    send_list(session, request, option_values, BATCH_COLUMNS, "all received events have been applied")
 
 
 @group.command("accept-batch")

@@ -47,9 +47,7 @@ def diff_state(session: Session, peer: str, wait_timeout: Duration) -> None:
     with session.output.progress() as progress:
         task = progress.add_task("comparing", total=None)
         for reply in session.connection.stream(request, duration_seconds(wait_timeout)):
-            progress.update(
-                task, description=f"compared {format_count(reply.compared_count, 'value')}"
-            )
+            progress.update(task, description=f"compared {format_count(reply.compared_count, 'value')}")
     present(session, reply, lambda: _show_diff(session, peer, reply))
 
 
@@ -100,10 +98,6 @@ def replay_log(session: Session, controller: str) -> None:
     with session.output.progress() as progress:
         task = progress.add_task("checking the log", total=None)
         for reply in session.connection.stream(request):
-            progress.update(
-                task, description=f"checked {format_count(reply.commit_count, 'commit')}"
-            )
+            progress.update(task, description=f"checked {format_count(reply.commit_count, 'commit')}")
     message = f"replica {reply.replica} is replaying {format_count(reply.commit_count, 'commit')}"
-    present(
-        session, reply, lambda: session.output.line(message, "next: souverixctl get controllers")
-    )
+    present(session, reply, lambda: session.output.line(message, "next: souverixctl get controllers"))

@@ -14,13 +14,7 @@ from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import duration_seconds, format_time, parse_duration
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import (
-    Columns,
-    build_field_columns,
-    build_status_cell,
-    present_rows,
-    present_write,
-)
+from souverix.cli.results import Columns, build_field_columns, build_status_cell, present_rows, present_write
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
@@ -68,9 +62,7 @@ ATTENTION_ITEMS = Resource(
     metavar="ITEM",
     example="0123456789abcdef",
 )
-ATTENTION_ITEMS.add_describe(
-    "The output includes example resources, a score breakdown, and who acknowledged the item."
-)
+ATTENTION_ITEMS.add_describe("The output includes example resources, a score breakdown, and who acknowledged the item.")
 add_wait(ATTENTION_ITEMS, "delete")
 
 
@@ -91,9 +83,7 @@ add_wait(ATTENTION_ITEMS, "delete")
     multiple=True,
     type=options.EnumChoice(attention_pb2.AttentionState),
 )
-@option(
-    "--min-score SCORE", "Show only items with at least this score.", type=click.FloatRange(min=0)
-)
+@option("--min-score SCORE", "Show only items with at least this score.", type=click.FloatRange(min=0))
 @projections.node_options()
 @projections.window_options()
 # The default limit fits on one screen.
@@ -124,16 +114,11 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
     reply = send_list(session, request, option_values, COLUMNS, "no attention items found", name)
     if session.output.is_table:
         if not reply.complete:
-            session.output.note(
-                "the controller has not finished evaluating the fleet; items may be missing or stale"
-            )
+            session.output.note("the controller has not finished evaluating the fleet; items may be missing or stale")
         if reply.HasField("unreachable_since_time"):
             session.output.note("some domains have no current data; items may be missing or stale")
         if reply.unknown_kinds:
-            kinds = (
-                enum_name(attention_pb2.AttentionKind.DESCRIPTOR, kind)
-                for kind in reply.unknown_kinds
-            )
+            kinds = (enum_name(attention_pb2.AttentionKind.DESCRIPTOR, kind) for kind in reply.unknown_kinds)
             session.output.note(
                 "these attention item kinds are not available in a point-in-time view: "
                 f"{', '.join(map(options.to_kebab_case, kinds))}"
@@ -141,31 +126,14 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
 
 
 #: Confirmation messages, keyed by the item's new state.
-_STATE_MESSAGES = {
-    "acknowledged": "acknowledged",
-    "snoozed": "snoozed until {}",
-    "open": "reopened",
-}
+_STATE_MESSAGES = {"acknowledged": "acknowledged", "snoozed": "snoozed until {}", "open": "reopened"}
 
 
 @verbs.set_.command("attention")
 @ATTENTION_ITEMS.argument
-@option(
-    "--state",
-    "The new state.",
-    type=click.Choice(list(_STATE_MESSAGES), case_sensitive=False),
-    required=True,
-)
-@option(
-    "--duration DURATION",
-    "How long to snooze the item, such as 2h. Maximum: 30d.",
-    "snooze",
-    type=parse_duration,
-)
-@option(
-    "--reason TEXT",
-    "Reason for acknowledging or snoozing the item. Required unless --state is open.",
-)
+@option("--state", "The new state.", type=click.Choice(list(_STATE_MESSAGES), case_sensitive=False), required=True)
+@option("--duration DURATION", "How long to snooze the item, such as 2h. Maximum: 30d.", "snooze", type=parse_duration)
+@option("--reason TEXT", "Reason for acknowledging or snoozing the item. Required unless --state is open.")
 @options.change_options
 def set_attention(session: Session, **option_values: Any) -> None:
     """Acknowledge, snooze or reopen an attention item.
@@ -180,10 +148,7 @@ def set_attention(session: Session, **option_values: Any) -> None:
     """
     state, snooze = option_values["state"], option_values["snooze"]
     if state != "open" and not option_values["reason"]:
-        raise BadInput(
-            f"--state {state} requires --reason",
-            "describe the work in progress, or why the item can wait",
-        )
+        raise BadInput(f"--state {state} requires --reason", "describe the work in progress, or why the item can wait")
     if state != "snoozed" and snooze is not None:
         raise BadInput("--duration requires --state snoozed")
     if state == "snoozed" and (snooze is None or duration_seconds(snooze) <= 0):

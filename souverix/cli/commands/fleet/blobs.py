@@ -32,8 +32,7 @@ MAX_STALLED_ATTEMPTS = 3
 @verbs.get.command("blob", short_help="Download a node's package list, SBOM or other blob.")
 @click.argument("source", metavar="DIGEST|NODE")
 @option(
-    "--name NAME",
-    "Name of the blob in the node's inventory, such as packages. Optional if the node has only one blob.",
+    "--name NAME", "Name of the blob in the node's inventory, such as packages. Optional if the node has only one blob."
 )
 @options.out_option
 @options.replace_option
@@ -48,16 +47,9 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
     souverixctl get blob a1-gw-1 --name packages --out packages.json
     souverixctl get blob sha256:9f86d0… --out sbom.json
     """
-    digest = (
-        source if source.startswith("sha256:") else _find_node_blob_digest(session, source, name)
-    )
+    digest = source if source.startswith("sha256:") else _find_node_blob_digest(session, source, name)
     download_to_path(
-        session,
-        node_pb2.DownloadBlobRequest(digest=digest),
-        path,
-        replace,
-        MAX_BLOB_BYTES,
-        session.connection.stream,
+        session, node_pb2.DownloadBlobRequest(digest=digest), path, replace, MAX_BLOB_BYTES, session.connection.stream
     )
 
 
@@ -75,12 +67,7 @@ def _find_node_blob_digest(session: Session, node_id: str, name: str | None) -> 
 
 
 def download_to_path(
-    session: Session,
-    request: Any,
-    path: str,
-    replace: bool,
-    max_bytes: int,
-    stream: Callable[[Any], Iterator[Any]],
+    session: Session, request: Any, path: str, replace: bool, max_bytes: int, stream: Callable[[Any], Iterator[Any]]
 ) -> None:
     """Downloads and verifies content, then writes it to a file or stdout.
 
@@ -98,9 +85,7 @@ def download_to_path(
     """
     digest = request.digest
     if not _DIGEST_PATTERN.fullmatch(digest):
-        raise BadInput(
-            f"invalid digest {digest!r}", "use sha256: followed by 64 lowercase hexadecimal digits"
-        )
+        raise BadInput(f"invalid digest {digest!r}", "use sha256: followed by 64 lowercase hexadecimal digits")
     if path == "-":
         with TemporaryFile() as buffer:
             download_and_verify(session, request, buffer, max_bytes, stream)
@@ -114,11 +99,7 @@ def download_to_path(
 
 
 def download_and_verify(
-    session: Session,
-    request: Any,
-    file: IO[bytes],
-    max_bytes: int,
-    stream: Callable[[Any], Iterator[Any]],
+    session: Session, request: Any, file: IO[bytes], max_bytes: int, stream: Callable[[Any], Iterator[Any]]
 ) -> None:
     """Downloads content into `file`, resuming interrupted streams, and verifies its digest.
 
@@ -138,17 +119,12 @@ def download_and_verify(
                 request.offset = received_bytes
                 for chunk in stream(request):
                     size_bytes = chunk.size_bytes
-                    if (
-                        chunk.offset != received_bytes
-                        or received_bytes + len(chunk.data) > size_bytes
-                    ):
+                    if chunk.offset != received_bytes or received_bytes + len(chunk.data) > size_bytes:
                         raise IntegrityError(
                             f"failed to download {digest}: received a chunk with an unexpected offset or size"
                         )
                     if size_bytes > max_bytes:
-                        raise ClientError(
-                            f"{digest} is too large to download: {size_bytes} bytes (limit {max_bytes})"
-                        )
+                        raise ClientError(f"{digest} is too large to download: {size_bytes} bytes (limit {max_bytes})")
                     hasher.update(chunk.data)
                     file.write(chunk.data)
                     received_bytes += len(chunk.data)

@@ -24,22 +24,10 @@ from souverix.cli.documents import reject_secret
 from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
-from souverix.cli.output.times import (
-    duration_seconds,
-    format_time,
-    format_time_with_age,
-    parse_duration,
-)
+from souverix.cli.output.times import duration_seconds, format_time, format_time_with_age, parse_duration
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import (
-    Columns,
-    format_due_time,
-    present_details,
-    present_rows,
-    present_write,
-    show_table,
-)
+from souverix.cli.results import Columns, format_due_time, present_details, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
@@ -72,9 +60,7 @@ def _format_progress(command: command_pb2.Command) -> str:
 
 def _format_delivery_states(command: command_pb2.Command) -> str:
     """Formats the target counts by delivery state, such as "1 PENDING, 2 SUCCEEDED"."""
-    return _format_counts(
-        {field.name.upper(): count for field, count in command.deliveries.ListFields()}
-    )
+    return _format_counts({field.name.upper(): count for field, count in command.deliveries.ListFields()})
 
 
 def _format_counts(counts_by_state: Mapping[str, int]) -> str:
@@ -178,8 +164,7 @@ _issue_options = combined(
     options.target_options,
     option(
         "--at-most-once",
-        "Never resend the command. By default, it is resent on every reconnect until the node has "
-        "received it.",
+        "Never resend the command. By default, it is resent on every reconnect until the node has received it.",
         "semantics",
         flag_value="AT_MOST_ONCE",
     ),
@@ -191,10 +176,7 @@ _issue_options = combined(
         "or 14d if it has none.",
         type=parse_duration,
     ),
-    option(
-        "--wait",
-        "Wait for all targets to finish. Exits with code 1 if any target does not succeed.",
-    ),
+    option("--wait", "Wait for all targets to finish. Exits with code 1 if any target does not succeed."),
     option(
         "--wait-timeout DURATION",
         "Timeout for --wait. On timeout, the exit code is 7 and the command keeps running. Default: "
@@ -208,28 +190,19 @@ _issue_options = combined(
 _override_option = option("--override-constraints REASON", options.OVERRIDE_HELP)
 
 
-def _issue_command(
-    session: Session, action: command_pb2.Action, option_values: dict[str, Any]
-) -> None:
+def _issue_command(session: Session, action: command_pb2.Action, option_values: dict[str, Any]) -> None:
     """Sends an action to the selected nodes, handling confirmation, --dry-run and --wait."""
     nodes, domain = option_values["nodes"], option_values["domain"]
     if bool(nodes) == bool(domain or option_values["filter"]):
         raise BadInput(
-            "no target nodes specified"
-            if not nodes
-            else "node names cannot be combined with --domain or --filter",
-            "either list the nodes, or select them with --filter or --domain (add --subtree to "
-            "include subdomains)",
+            "no target nodes specified" if not nodes else "node names cannot be combined with --domain or --filter",
+            "either list the nodes, or select them with --filter or --domain (add --subtree to include subdomains)",
         )
     if option_values["include_subtree"] and not domain:
         raise BadInput("--subtree requires --domain")
     semantics = option_values.pop("semantics") or "AT_LEAST_ONCE"
-    request = command_pb2.IssueCommandRequest(
-        action=action, semantics=f"DELIVERY_SEMANTICS_{semantics}"
-    )
-    apply_options(
-        request.targets, {**option_values, "nodes": [node.removeprefix("nodes/") for node in nodes]}
-    )
+    request = command_pb2.IssueCommandRequest(action=action, semantics=f"DELIVERY_SEMANTICS_{semantics}")
+    apply_options(request.targets, {**option_values, "nodes": [node.removeprefix("nodes/") for node in nodes]})
     apply_options(request, option_values)
     has_few_targets = 0 < len(nodes) <= MAX_NODES_WITHOUT_PROMPT
     # Read-only actions have no --yes option. For other actions, count the targets with a dry run before prompting.
@@ -248,15 +221,11 @@ def _issue_command(
         _wait_for_command(
             session,
             reply.command,
-            duration_seconds(wait_timeout)
-            if wait_timeout
-            else estimate_completion_s(reply.command) + WAIT_MARGIN_S,
+            duration_seconds(wait_timeout) if wait_timeout else estimate_completion_s(reply.command) + WAIT_MARGIN_S,
         )
         return
     present_write(session, reply, _format_issued_message(reply.command))
-    session.output.note(
-        f"to watch its progress, run: souverixctl get command {reply.command.id} -w"
-    )
+    session.output.note(f"to watch its progress, run: souverixctl get command {reply.command.id} -w")
 
 
 def _format_issued_message(command: command_pb2.Command) -> str:
@@ -272,9 +241,7 @@ def _watch_deliveries(
     """
     final_states: dict[str, str] = {}
     state_counts: Counter[str] = Counter()
-    for reply in session.connection.watch(
-        command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s
-    ):
+    for reply in session.connection.watch(command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s):
         delivery = reply.changed
         if delivery.node in final_states:
             state_counts -= Counter([final_states.pop(delivery.node)])
@@ -297,9 +264,7 @@ def _wait_for_command(session: Session, command: command_pb2.Command, timeout_s:
         task = progress.add_task(command.id, total=command.target_count or None)
         for _, state_counts in _watch_deliveries(session, command, timeout_s):
             progress.update(
-                task,
-                completed=state_counts.total(),
-                description=_format_counts(state_counts) or command.id,
+                task, completed=state_counts.total(), description=_format_counts(state_counts) or command.id
             )
     latest_command = _present_command(
         session, command.name, only_failed=command.target_count > MAX_NODES_WITHOUT_PROMPT
@@ -330,9 +295,7 @@ def ping(session: Session, payload: str, **option_values: Any) -> None:
     souverixctl command ping a1-gw-1 a1-gw-2 --wait
     souverixctl command ping --domain region-a --subtree --at-most-once --ttl 1h
     """
-    _issue_command(
-        session, command_pb2.Action(ping=command_pb2.Ping(payload=payload)), option_values
-    )
+    _issue_command(session, command_pb2.Action(ping=command_pb2.Ping(payload=payload)), option_values)
 
 
 @group.command("refresh-inventory")
@@ -365,19 +328,11 @@ def apply_config(session: Session, **option_values: Any) -> None:
     """
     nodes = option_values["nodes"]
     is_single_node = len(nodes) == 1
-    encrypt = (
-        build_node_encryptor(session, options.full_name("nodes/*", nodes[0]))
-        if is_single_node
-        else reject_secret
-    )
+    encrypt = build_node_encryptor(session, options.full_name("nodes/*", nodes[0])) if is_single_node else reject_secret
     if option_values["domain"]:
-        encrypt = build_domain_encryptor(
-            session, option_values["domain"], option_values["key_holder"]
-        )
+        encrypt = build_domain_encryptor(session, option_values["domain"], option_values["key_holder"])
     if not (edits := ComponentEdits(option_values, encrypt)):
-        raise BadInput(
-            "no configuration specified", "use --config-file NAME=FILE or --config NAME:KEY=VALUE"
-        )
+        raise BadInput("no configuration specified", "use --config-file NAME=FILE or --config NAME:KEY=VALUE")
     spec = node_pb2.DesiredState()
     edits.apply_to(spec, lambda: _fetch_target_components(session, option_values))
     action = command_pb2.Action()
@@ -389,11 +344,7 @@ def apply_config(session: Session, **option_values: Any) -> None:
 def _fetch_target_components(session: Session, option_values: dict[str, Any]) -> set[str]:
     if nodes := option_values["nodes"]:
         names = (options.full_name("nodes/*", node) for node in nodes)
-        return {
-            component
-            for name in names
-            for component in get_node_component_names(NODES.fetch(session, name)[1])
-        }
+        return {component for name in names for component in get_node_component_names(NODES.fetch(session, name)[1])}
     selection = {name: option_values[name] for name in ("domain", "include_subtree", "filter")}
     return fetch_reported_components(session, **selection)
 
@@ -413,11 +364,7 @@ def apply_desired(session: Session, **option_values: Any) -> None:
     souverixctl command apply-desired a1-gw-1 --wait
     souverixctl command apply-desired --domain region-a --subtree --wait
     """
-    _issue_command(
-        session,
-        command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState()),
-        option_values,
-    )
+    _issue_command(session, command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState()), option_values)
 
 
 @group.command("restart")
@@ -435,9 +382,7 @@ def restart(session: Session, component: str, **option_values: Any) -> None:
     souverixctl command restart a1-gw-1 --wait
     souverixctl command restart --component gateway --filter 'version < 2.0' --dry-run
     """
-    _issue_command(
-        session, command_pb2.Action(restart=command_pb2.Restart(component=component)), option_values
-    )
+    _issue_command(session, command_pb2.Action(restart=command_pb2.Restart(component=component)), option_values)
 
 
 @group.command("collect-logs")
@@ -452,9 +397,7 @@ def collect_logs(session: Session, **option_values: Any) -> None:
     souverixctl command collect-logs a1-gw-1 --wait
     souverixctl get blob a1-gw-1 --name logs --out logs.tar.gz
     """
-    _issue_command(
-        session, command_pb2.Action(collect_logs=command_pb2.CollectLogs()), option_values
-    )
+    _issue_command(session, command_pb2.Action(collect_logs=command_pb2.CollectLogs()), option_values)
 
 
 @group.command("run-script")
@@ -471,9 +414,7 @@ def run_script(session: Session, script: str, **option_values: Any) -> None:
     souverixctl command run-script a1-gw-1 --script clean-cache --wait
     souverixctl command run-script --domain region-a --subtree --script clean-cache --at-most-once
     """
-    _issue_command(
-        session, command_pb2.Action(run_script=command_pb2.RunScript(script=script)), option_values
-    )
+    _issue_command(session, command_pb2.Action(run_script=command_pb2.RunScript(script=script)), option_values)
 
 
 @group.command("cancel")
@@ -514,15 +455,11 @@ def get_commands(session: Session, name: str, only_open: bool, **option_values: 
     elif name:
         _present_command(session, name)
     elif option_values["watch"]:
-        raise BadInput(
-            "--watch requires a command ID", "find the ID with `souverixctl get commands`"
-        )
+        raise BadInput("--watch requires a command ID", "find the ID with `souverixctl get commands`")
     else:
         states = ("PENDING", "DISPATCHED") if only_open else ()
         request = command_pb2.ListCommandsRequest()
-        listing.send_list(
-            session, request, {**option_values, "states": states}, COLUMNS, "no commands"
-        )
+        listing.send_list(session, request, {**option_values, "states": states}, COLUMNS, "no commands")
 
 
 @verbs.describe.command("command")
@@ -571,9 +508,7 @@ def _present_command(
                 format_time_with_age(command.cancel_time),
                 command.cancel_reason or "no reason given",
             )
-            session.output.line(
-                f"cancellation requested {cancel_time} by {command.cancel_principal}: {reason}"
-            )
+            session.output.line(f"cancellation requested {cancel_time} by {command.cancel_principal}: {reason}")
         session.output.line()
         empty_note = "all nodes succeeded" if only_failed else "no deliveries recorded yet"
         show_table(session, DELIVERY_COLUMNS, deliveries.deliveries, empty_note)
@@ -586,10 +521,7 @@ def format_delivery_delay(delay: command_pb2.CommandWait) -> str:
     text = f"{format_count(delay.node_count, 'node')} in {delay.domain} ({delay.cause})"
     if not delay.HasField("delivery_time"):
         return f"{text}: delivery time unknown"
-    delivery_time, result_time = (
-        format_due_time(delay, "delivery_time"),
-        format_due_time(delay, "result_time"),
-    )
+    delivery_time, result_time = (format_due_time(delay, "delivery_time"), format_due_time(delay, "result_time"))
     if delivery_time == "now":
         return f"{text}: result expected {result_time}"
     return f"{text}: delivery expected {delivery_time}" + (
@@ -599,9 +531,7 @@ def format_delivery_delay(delay: command_pb2.CommandWait) -> str:
 
 def print_delivery_delays(session: Session, command: command_pb2.Command) -> None:
     """Prints a command's delivery delays, as warnings if the command could expire before it is delivered."""
-    delays = sorted(
-        command.waits, key=lambda delay: (not delay.expires_first, delay.HasField("delivery_time"))
-    )
+    delays = sorted(command.waits, key=lambda delay: (not delay.expires_first, delay.HasField("delivery_time")))
     ttl_ms = command.expire_time.ToMilliseconds() - command.issue_time.ToMilliseconds()
     ttl_description = f"TTL is {format_whole_duration(ttl_ms / 1000)} (expires at {format_time(command.expire_time)})"
     for delay in delays[:MAX_DELAYS_SHOWN]:
@@ -613,9 +543,7 @@ def print_delivery_delays(session: Session, command: command_pb2.Command) -> Non
                 f"Reissue it for these nodes with --ttl {suggested_ttl}"
             )
         elif delay.HasField("delivery_time") or delay.air_gapped:
-            session.output.note(
-                f"waiting for {format_delivery_delay(delay)}; the command's {ttl_description}"
-            )
+            session.output.note(f"waiting for {format_delivery_delay(delay)}; the command's {ttl_description}")
         else:
             session.output.warn(
                 f"waiting for {format_delivery_delay(delay)}; the command's {ttl_description}. Check the link with "
@@ -623,9 +551,7 @@ def print_delivery_delays(session: Session, command: command_pb2.Command) -> Non
             )
     if len(delays) > MAX_DELAYS_SHOWN:
         omitted_text = format_count(len(delays) - MAX_DELAYS_SHOWN, "more delay")
-        session.output.note(
-            f"{omitted_text} not shown; see: souverixctl describe command {command.id}"
-        )
+        session.output.note(f"{omitted_text} not shown; see: souverixctl describe command {command.id}")
 
 
 def estimate_completion_s(command: command_pb2.Command) -> float:

@@ -89,9 +89,7 @@ NOT_IN_SPEC_FILTER = "drift.state != IN_SPEC"
 DOMAIN_NOT_FOUND_CODES = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 
 
-@verbs.get.command(
-    "drift", short_help="Show how a domain or a node differs from its desired state."
-)
+@verbs.get.command("drift", short_help="Show how a domain or a node differs from its desired state.")
 @click.argument("target", metavar="[DOMAIN|NODE]", default="")
 @projections.domain_option
 @options.subtree_option
@@ -100,13 +98,7 @@ DOMAIN_NOT_FOUND_CODES = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 @listing.options(watch=True, has_node_filter=True)
 @options.limit_option
 def get_drift(
-    session: Session,
-    target: str,
-    domain: str | None,
-    include_subtree: bool,
-    watch: bool,
-    limit: int,
-    **selection: Any,
+    session: Session, target: str, domain: str | None, include_subtree: bool, watch: bool, limit: int, **selection: Any
 ) -> None:
     """Show a domain's drift summary and its nodes with known or unknown drift, or show one node's drift by field.
 
@@ -126,9 +118,7 @@ def get_drift(
     target = projections.resolve_target(target, domain, "domains/")
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
-    domains = (
-        None if is_node else _try_fetch_domains(session, target, include_subtree, limit, selection)
-    )
+    domains = None if is_node else _try_fetch_domains(session, target, include_subtree, limit, selection)
     if domains is None:
         try:
             _show_node(session, target.removeprefix("nodes/"), watch, selection)
@@ -140,13 +130,9 @@ def get_drift(
                 )
             raise
     elif watch:
-        request = build_node_list_request(
-            domains, domain, include_subtree, NOT_IN_SPEC_FILTER, selection
-        )
+        request = build_node_list_request(domains, domain, include_subtree, NOT_IN_SPEC_FILTER, selection)
         if request.include_members:
-            session.output.warn(
-                "--watch does not include cluster members that belong to other domains"
-            )
+            session.output.warn("--watch does not include cluster members that belong to other domains")
         _watch_nodes(session, domain=domain, include_subtree=include_subtree, filter=request.filter)
     else:
         _show_domains(session, domains, domain, include_subtree, limit, selection)
@@ -176,14 +162,10 @@ def _show_domains(
     request = build_node_list_request(domains, domain, subtree, NOT_IN_SPEC_FILTER, selection)
     nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
-        session.output.document(
-            as_document(domains) | {"nodes": as_document(nodes_reply).get("nodes", [])}
-        )
+        session.output.document(as_document(domains) | {"nodes": as_document(nodes_reply).get("nodes", [])})
         return
     if not session.output.rows_only:
-        show_table(
-            session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains"
-        )
+        show_table(session, DOMAIN_COLUMNS, [*map(with_cluster_members, domains.domains)], "no domains")
         session.output.line()
     worst_first = sorted(nodes_reply.nodes, key=lambda node: (-node.drift.score, node.id))
     note = "no drifting nodes" if domains.domains else "no matching nodes"
@@ -228,10 +210,7 @@ def _watch_nodes(session: Session, **selection: Any) -> None:
     type=time_in,
     required=True,
 )
-@option(
-    "--any-value",
-    "Accept any value for the field. By default, only the node's current value is accepted.",
-)
+@option("--any-value", "Accept any value for the field. By default, only the node's current value is accepted.")
 @options.change_options
 def create_waiver(session: Session, **option_values: Any) -> None:
     """Temporarily accept drift in one field of a node.
@@ -245,9 +224,7 @@ def create_waiver(session: Session, **option_values: Any) -> None:
     """
     reply = send(session, node_pb2.WaiveDriftRequest(), option_values)
     expiry = format_time(option_values["expire_time"])
-    present_write(
-        session, reply, f"{option_values['field']} on {reply.node.id} waived until {expiry}"
-    )
+    present_write(session, reply, f"{option_values['field']} on {reply.node.id} waived until {expiry}")
 
 
 @verbs.delete.command("waiver")
@@ -283,8 +260,7 @@ def build_field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
     rows = [_build_field_row(difference, difference.impact) for difference in drift.version_drifts]
     rows += [_build_field_row(difference, "") for difference in drift.config_drift.details]
     rows += [
-        _build_field_row(difference, difference.blocker or difference.impact)
-        for difference in drift.component_drifts
+        _build_field_row(difference, difference.blocker or difference.impact) for difference in drift.component_drifts
     ]
     if _has_policy_mismatch(drift.policy_drift):
         rows.append(_build_field_row(drift.policy_drift, _format_policy_age(drift.policy_drift)))
@@ -297,11 +273,7 @@ def build_field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
         waiver = waived_drift.waiver
         expiry = format_time(waiver.expire_time)
         note = f"waived until {expiry} by {waiver.principal}: {waiver.reason}"
-        rows.append(
-            _build_field_row(
-                getattr(waived_drift, str(waived_drift.WhichOneof("difference"))), note
-            )
-        )
+        rows.append(_build_field_row(getattr(waived_drift, str(waived_drift.WhichOneof("difference"))), note))
     return rows
 
 
@@ -346,9 +318,7 @@ def _has_policy_mismatch(difference: drift_pb2.PolicyDrift) -> bool:
 
 def _format_policy_age(difference: drift_pb2.PolicyDrift) -> str:
     has_age = difference.HasField("stale_by")
-    return (
-        f"declared {format_duration(duration_seconds(difference.stale_by))} ago" if has_age else ""
-    )
+    return f"declared {format_duration(duration_seconds(difference.stale_by))} ago" if has_age else ""
 
 
 def _format_value(value: Value) -> str:

@@ -43,12 +43,7 @@ from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
 
-EDGE_COLUMNS: Columns = {
-    Key("FROM"): edge_source,
-    Key("TO"): "to",
-    "TYPE": "type",
-    "HEALTH": edge_health,
-}
+EDGE_COLUMNS: Columns = {Key("FROM"): edge_source, Key("TO"): "to", "TYPE": "type", "HEALTH": edge_health}
 IMPACT_COLUMNS: Columns = {
     "VERTEX": "vertex",
     "EDGE TYPE": "edge_type",
@@ -61,14 +56,7 @@ IMPACT_COLUMNS: Columns = {
 
 VERTEX_COLLECTIONS = ("domains", "controllers", "nodes", "trust-domains")
 
-_OPTIONS_INCOMPATIBLE_WITH_GROUPED = (
-    "depth",
-    "edge_types",
-    "vertex_kinds",
-    "direction",
-    "limit",
-    "watch",
-)
+_OPTIONS_INCOMPATIBLE_WITH_GROUPED = ("depth", "edge_types", "vertex_kinds", "direction", "limit", "watch")
 
 
 type_option = option(
@@ -107,9 +95,7 @@ def query_vertex(vertex: str, query: Callable[[str], Any]) -> Any:
         return query(f"nodes/{vertex}")
 
 
-@verbs.get.command(
-    "graph", short_help="Show the fleet graph around a vertex, with the health of each edge."
-)
+@verbs.get.command("graph", short_help="Show the fleet graph around a vertex, with the health of each edge.")
 @click.argument("vertex", metavar="[VERTEX]", default="")
 @depth_option(2, "Maximum number of edges from the vertex.")
 @type_option
@@ -129,13 +115,7 @@ def query_vertex(vertex: str, query: Callable[[str], Any]) -> Any:
 @listing.options(watch=True, has_node_filter=True)
 @options.limit_option
 def get_graph(
-    session: Session,
-    vertex: str,
-    grouped: bool,
-    dot: bool,
-    watch: bool,
-    limit: int,
-    **option_values: Any,
+    session: Session, vertex: str, grouped: bool, dot: bool, watch: bool, limit: int, **option_values: Any
 ) -> None:
     """Show the fleet graph around a vertex, with the health of each edge.
 
@@ -151,12 +131,8 @@ def get_graph(
     """
     vertex = projections.resolve_target(vertex, option_values["domain"], "domains/")
     source = click.get_current_context().get_parameter_source
-    if grouped and any(
-        source(name) is ParameterSource.COMMANDLINE for name in _OPTIONS_INCOMPATIBLE_WITH_GROUPED
-    ):
-        raise BadInput(
-            "--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch"
-        )
+    if grouped and any(source(name) is ParameterSource.COMMANDLINE for name in _OPTIONS_INCOMPATIBLE_WITH_GROUPED):
+        raise BadInput("--grouped cannot be combined with --depth, --type, --kind, --direction, --limit or --watch")
     if watch:
         options.reject_as_of(option_values)
         if dot or session.output.rows_only:
@@ -272,9 +248,7 @@ def get_paths(session: Session, start: str, end: str, **option_values: Any) -> N
                     build_status_cell(edge_health(edge)),
                 )
         if not reply.paths:
-            session.output.note(
-                f"no path with at most {format_count(option_values['depth'], 'edge')}"
-            )
+            session.output.note(f"no path with at most {format_count(option_values['depth'], 'edge')}")
 
     if session.output.rows_only:
         rows = [
@@ -350,9 +324,7 @@ class _GraphView:
             self._items[key] = item
             self._unconfirmed_keys.discard(key)
             if self._is_drawn and previous_item != item:
-                yield Text("~ " if previous_item else "+ ").append_text(
-                    _format_item(item, previous_item)
-                )
+                yield Text("~ " if previous_item else "+ ").append_text(_format_item(item, previous_item))
         elif kind == "bookmark":
             for removed_key in sorted(self._unconfirmed_keys, key=str):
                 yield from self._drop(removed_key)
@@ -377,8 +349,4 @@ def _item_key(item: Any) -> GraphItemKey:
 
 
 def _format_item(item: Any, previous_item: Any = None) -> Text:
-    return (
-        format_vertex(item)
-        if isinstance(item, graph_pb2.Vertex)
-        else format_edge(item, previous_item)
-    )
+    return format_vertex(item) if isinstance(item, graph_pb2.Vertex) else format_edge(item, previous_item)

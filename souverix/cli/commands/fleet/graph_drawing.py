@@ -65,11 +65,7 @@ def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
     for edge in reply.edges:
         branch = branches.get(edge_source(edge))
         if id(edge) not in tree_edges and branch is not None:
-            branch.add(
-                _format_edge_arrow(edge, outwards=True).append(
-                    f" {escape_unprintable(edge.to)}", style="dim"
-                )
-            )
+            branch.add(_format_edge_arrow(edge, outwards=True).append(f" {escape_unprintable(edge.to)}", style="dim"))
     return root
 
 
@@ -83,9 +79,7 @@ def draw_domains(reply: graph_pb2.GetGroupedGraphResponse) -> Tree:
     for edge in reply.edges:
         counts = (f"{count.edge_count} {enum_field_name(count, 'state')}" for count in edge.counts)
         text = f" {escape_unprintable(edge.to)}  {', '.join(counts)}".rstrip()
-        branches[edge_source(edge)].add(
-            _format_edge_arrow(edge, outwards=True).append(text, style="dim")
-        )
+        branches[edge_source(edge)].add(_format_edge_arrow(edge, outwards=True).append(text, style="dim"))
     return root
 
 
@@ -97,11 +91,7 @@ def _find_parent_edges(
     for edge in edges:
         for near_name, far_name in ((edge_source(edge), edge.to), (edge.to, edge_source(edge))):
             near_vertex, far_vertex = vertices.get(near_name), vertices.get(far_name)
-            if (
-                near_vertex is not None
-                and far_vertex is not None
-                and near_vertex.distance == far_vertex.distance - 1
-            ):
+            if near_vertex is not None and far_vertex is not None and near_vertex.distance == far_vertex.distance - 1:
                 parent_edges.setdefault(far_name, edge)
     return parent_edges
 
@@ -118,9 +108,7 @@ def format_vertex(vertex: graph_pb2.Vertex) -> Text:
 
 def _format_edge_arrow(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
     arrow = "→" if outwards else "←"
-    return _append_health(
-        Text(f"{arrow} {enum_field_name(edge, 'type').lower()}", style="cyan"), edge
-    )
+    return _append_health(Text(f"{arrow} {enum_field_name(edge, 'type').lower()}", style="cyan"), edge)
 
 
 def format_edge(edge: graph_pb2.Edge, previous_edge: graph_pb2.Edge | None = None) -> Text:
@@ -144,16 +132,12 @@ def _append_health(text: Text, edge: graph_pb2.Edge) -> Text:
     return text
 
 
-def render_dot(
-    reply: graph_pb2.GetGraphResponse | graph_pb2.GetGroupedGraphResponse,
-) -> Iterator[str]:
+def render_dot(reply: graph_pb2.GetGraphResponse | graph_pb2.GetGroupedGraphResponse) -> Iterator[str]:
     """Yields the graph in the DOT language, for `… --dot | dot -Tsvg`."""
     yield "digraph fleet {"
     yield "  rankdir=LR;"
     for vertex in reply.vertices:
-        label = "\n".join(
-            [vertex.display_name or vertex.name.partition("/")[2], *vertex_labels(vertex)]
-        )
+        label = "\n".join([vertex.display_name or vertex.name.partition("/")[2], *vertex_labels(vertex)])
         shape = _DOT_SHAPES.get(enum_field_name(vertex, "kind"), "box")
         yield f"  {quote_dot_string(vertex.name)} [label={quote_dot_string(label)}, shape={shape}];"
     for edge in reply.edges:

@@ -135,10 +135,7 @@ HISTORY_TYPES: dict[str, tuple[history_pb2.EventKind, type[Any], Columns]] = {
     "attestation": (
         history_pb2.EVENT_KIND_ATTESTATION,
         attestation_pb2.NodeAttestation,
-        {
-            "REASON": "reason",
-            "MISMATCHES": lambda entry: ", ".join(finding.register for finding in entry.findings),
-        },
+        {"REASON": "reason", "MISMATCHES": lambda entry: ", ".join(finding.register for finding in entry.findings)},
     ),
     "events": (
         history_pb2.EVENT_KIND_LOCAL,
@@ -155,9 +152,7 @@ def build_event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
     return {name: source for name, source in EVENT_COLUMNS.items() if name != "DOMAIN"}
 
 
-def _show_history_table(
-    session: Session, history_type: str, events: Sequence[history_pb2.TimelineEvent]
-) -> None:
+def _show_history_table(session: Session, history_type: str, events: Sequence[history_pb2.TimelineEvent]) -> None:
     """Prints the events of one of `HISTORY_TYPES`, oldest first. `events` are ordered newest first."""
     kind, message_type, columns = HISTORY_TYPES[history_type]
     is_local = kind == history_pb2.EVENT_KIND_LOCAL
@@ -191,9 +186,7 @@ def _show_history_table(
 )
 @options.limit_option
 @listing.options(formats=[Format.CSV])
-def get_history(
-    session: Session, name: str, types: Sequence[str], severity: str | None, limit: int
-) -> None:
+def get_history(session: Session, name: str, types: Sequence[str], severity: str | None, limit: int) -> None:
     """Show a node's lifecycle changes, connectivity changes and local events, oldest first.
 
     Use `get events` to also see individual updates and drift.
@@ -292,9 +285,7 @@ def get_events(session: Session, name: str, **option_values: Any) -> None:
     print_data_age(session, reply)
 
 
-def show_recent_changes(
-    session: Session, node: node_pb2.Node, count: int, end: Timestamp | None
-) -> None:
+def show_recent_changes(session: Session, node: node_pb2.Node, count: int, end: Timestamp | None) -> None:
     """Prints up to `count` of a node's latest update, drift and phase events before `end`. Raises `ApiError`."""
     request = node_pb2.ListEventsRequest(
         node=node.id,
@@ -304,15 +295,11 @@ def show_recent_changes(
         page_size=count,
     )
     reply = session.connection.call(request)
-    columns = {
-        name: source for name, source in TIMELINE_COLUMNS.items() if name not in ("NODE", "DOMAIN")
-    }
+    columns = {name: source for name, source in TIMELINE_COLUMNS.items() if name not in ("NODE", "DOMAIN")}
     session.output.line()
     show_table(session, columns, reply.events, "no recent updates, drift changes or phase changes")
     if reply.next_page_token:
-        session.output.note(
-            f"for earlier events, run: souverixctl get events {node.id} --since 30d"
-        )
+        session.output.note(f"for earlier events, run: souverixctl get events {node.id} --since 30d")
     print_gap_notes(session, reply)
 
 

@@ -27,9 +27,7 @@ def parse_action(text: str) -> command_pb2.Action:
         return command_pb2.Action(restart=command_pb2.Restart(component=argument))
     if name == "run-script" and argument:
         return command_pb2.Action(run_script=command_pb2.RunScript(script=argument))
-    raise BadInput(
-        f"{text!r} is not a valid action", "use restart, 'restart COMPONENT' or 'run-script NAME'"
-    )
+    raise BadInput(f"{text!r} is not a valid action", "use restart, 'restart COMPONENT' or 'run-script NAME'")
 
 
 JOBS = Resource(
@@ -52,8 +50,7 @@ JOBS = Resource(
     spec_options=(
         option(
             "--action ACTION",
-            "Action to run once on each node: restart (restarts the agent), 'restart COMPONENT' or "
-            "'run-script NAME'.",
+            "Action to run once on each node: restart (restarts the agent), 'restart COMPONENT' or 'run-script NAME'.",
             type=parse_action,
         ),
         options.node_filter_options("node_filter"),
@@ -67,9 +64,7 @@ JOBS = Resource(
         options.set_labels_option,
     ),
     preview=preview_job,
-    node_impact=NodeImpact(
-        methods=("Create",), fields=(), node_filter=lambda spec: spec.node_filter
-    ),
+    node_impact=NodeImpact(methods=("Create",), fields=(), node_filter=lambda spec: spec.node_filter),
 )
 JOBS.add_get("`rollout status --job` shows a job's progress in detail.")
 JOBS.add_describe()

@@ -8,11 +8,7 @@ from typing import Any
 import click
 
 from souverix.cli import completion, options, verbs
-from souverix.cli.commands.fleet.node_selection import (
-    change_selected_nodes,
-    is_bulk_selection,
-    selection_options,
-)
+from souverix.cli.commands.fleet.node_selection import change_selected_nodes, is_bulk_selection, selection_options
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import send
 from souverix.cli.results import present_write
@@ -38,13 +34,9 @@ _transition_options = combined(
         type=options.EnumChoice(lifecycle_pb2.DecommissionStep),
     ),
     option(
-        "--hardware-serial NUMBER",
-        "For replace-hardware: the serial number of the new hardware.",
-        "hardware__serial",
+        "--hardware-serial NUMBER", "For replace-hardware: the serial number of the new hardware.", "hardware__serial"
     ),
-    option(
-        "--manufacturer NAME", "For replace-hardware: the manufacturer.", "hardware__manufacturer"
-    ),
+    option("--manufacturer NAME", "For replace-hardware: the manufacturer.", "hardware__manufacturer"),
     option("--model NAME", "For replace-hardware: the model.", "hardware__model"),
     option(
         "--override-attestation",
@@ -63,31 +55,19 @@ def _validate_transition_options(option_values: dict[str, Any]) -> None:
     }
     flags = [flag for flag, field in fields_by_flag.items() if option_values[field]]
     if len(flags) > 1:
-        raise BadInput(
-            f"{' and '.join(flags)} cannot be combined, because they apply to different transitions"
-        )
+        raise BadInput(f"{' and '.join(flags)} cannot be combined, because they apply to different transitions")
 
 
-def _complete_arguments(
-    context: click.Context, parameter: click.Parameter, incomplete: str
-) -> list[str]:
+def _complete_arguments(context: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Completes transition names, and also node names for the first argument."""
     nodes = (
-        []
-        if context.params.get("arguments")
-        else completion.name_completer("nodes/*")(context, parameter, incomplete)
+        [] if context.params.get("arguments") else completion.name_completer("nodes/*")(context, parameter, incomplete)
     )
     return [*nodes, *(choice for choice in _TRANSITION.choices if choice.startswith(incomplete))]
 
 
 @verbs.set_.command("lifecycle")
-@click.argument(
-    "arguments",
-    metavar="[NODE] TRANSITION",
-    nargs=-1,
-    required=True,
-    shell_complete=_complete_arguments,
-)
+@click.argument("arguments", metavar="[NODE] TRANSITION", nargs=-1, required=True, shell_complete=_complete_arguments)
 @selection_options
 @_transition_options
 @options.change_options
@@ -116,8 +96,7 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **option_values: A
     *nodes, transition = arguments
     if len(nodes) > 1:
         raise BadInput(
-            "only one node name is allowed",
-            "to change multiple nodes, select them with --domain, --filter or -l",
+            "only one node name is allowed", "to change multiple nodes, select them with --domain, --filter or -l"
         )
     name = options.full_name("nodes/*", nodes[0]) if nodes else ""
     option_values["transition"] = _TRANSITION.convert(transition, None, click.get_current_context())
@@ -132,6 +111,4 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **option_values: A
     reply = write(name, option_values)
     lifecycle = reply.node.lifecycle
     state = f" ({lifecycle.state})" if lifecycle.state else ""
-    present_write(
-        session, reply, f"node {reply.node.id} is {enum_field_name(lifecycle, 'phase')}{state}"
-    )
+    present_write(session, reply, f"node {reply.node.id} is {enum_field_name(lifecycle, 'phase')}{state}")

@@ -64,13 +64,7 @@ from souverix.formatting import enum_field_name, format_count, normalize_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
 from souverix.trust.documents import sha256_digest, struct_to_document
-from souverix.v1 import (
-    aspect_names,
-    history_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    supply_chain_pb2,
-)
+from souverix.v1 import aspect_names, history_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 
 #: Maximum number of components or policies on one line of the summary.
 MAX_SUMMARY_ITEMS = 4
@@ -122,11 +116,7 @@ def _format_declared_value(event: history_pb2.NodeEvent, field: str) -> str:
 
 
 def _format_value(value: Any) -> str:
-    return (
-        value
-        if isinstance(value, str)
-        else json.dumps(normalize_numbers(value), ensure_ascii=False)
-    )
+    return value if isinstance(value, str) else json.dumps(normalize_numbers(value), ensure_ascii=False)
 
 
 def _format_last_update(component: node_pb2.ComponentState) -> str:
@@ -134,15 +124,8 @@ def _format_last_update(component: node_pb2.ComponentState) -> str:
     if not component.updates:
         return ""
     latest_update = component.updates[0]
-    parts = (
-        latest_update.version,
-        enum_field_name(latest_update, "state"),
-        age(latest_update, "update_time"),
-        "ago",
-    )
-    return " ".join(filter(None, parts)) + (
-        f": {latest_update.reason}" if latest_update.reason else ""
-    )
+    parts = (latest_update.version, enum_field_name(latest_update, "state"), age(latest_update, "update_time"), "ago")
+    return " ".join(filter(None, parts)) + (f": {latest_update.reason}" if latest_update.reason else "")
 
 
 ROLLOUT_STEP_COLUMNS: Columns = {
@@ -159,9 +142,7 @@ ROLLOUT_STEP_COLUMNS: Columns = {
 def _build_component_columns(node: node_pb2.Node) -> Columns:
     return {
         "COMPONENT": "name",
-        "VERSION": lambda component: (
-            f"({component.updater})" if component.updater in REMOVALS else component.version
-        ),
+        "VERSION": lambda component: f"({component.updater})" if component.updater in REMOVALS else component.version,
         "HEALTH": lambda component: reported_status_cell(node, enum_cell(component, "health")),
         "REASON": "health_reason",
         "LAST UPDATE": _format_last_update,
@@ -183,27 +164,17 @@ EXPLANATION_COLUMNS: Columns = {
 @options.node_argument
 @option(
     "--why FIELD",
-    "Show the events that determined a field's value, such as mode, components.sip.target_version or "
-    "drift.score.",
+    "Show the events that determined a field's value, such as mode, components.sip.target_version or drift.score.",
     "field",
 )
 @options.as_of_option
 @option(
-    "--events N",
-    "Number of recent events to show in the timeline.",
-    type=click.IntRange(min=0, max=1000),
-    default=10,
+    "--events N", "Number of recent events to show in the timeline.", type=click.IntRange(min=0, max=1000), default=10
 )
 @option("--reports", "Include the node's own reports in the timeline.")
 @option("--summary", "Show only a short status summary.")
 def describe_node(
-    session: Session,
-    name: str,
-    field: str | None,
-    events: int,
-    reports: bool,
-    summary: bool,
-    **as_of: Any,
+    session: Session, name: str, field: str | None, events: int, reports: bool, summary: bool, **as_of: Any
 ) -> None:
     """Show a summary of a node, followed by its desired and actual state and recent events.
 
@@ -245,15 +216,12 @@ def describe_node(
     blocker = node.effective_desired_state.change_blocker
     if blocker.reasons:
         end_time_suffix = (
-            f"; changes are allowed from {format_time(blocker.end_time)}"
-            if blocker.end_time.seconds
-            else ""
+            f"; changes are allowed from {format_time(blocker.end_time)}" if blocker.end_time.seconds else ""
         )
         session.output.line(f"changes are blocked: {'; '.join(blocker.reasons)}{end_time_suffix}")
     for restriction in node.restricted_data:
         session.output.line(
-            f"{enum_field_name(restriction, 'kind').lower()} are restricted to {restriction.domain} "
-            "by its data policy"
+            f"{enum_field_name(restriction, 'kind').lower()} are restricted to {restriction.domain} by its data policy"
         )
     session.output.line()
     show_differences(session, node)
@@ -278,13 +246,8 @@ def describe_node(
 
 def _show_summary(session: Session, node: node_pb2.Node) -> None:
     """Shows whether a node is well, whether it runs what it should, and who decides that. One line per topic."""
-    last_known = (
-        f"(as of {age(node, 'last_known_time')} ago)" if node.HasField("last_known_time") else ""
-    )
-    incident, next_contact = (
-        node.reconnect_incident,
-        format_due_time(node.connectivity, "return_eta"),
-    )
+    last_known = f"(as of {age(node, 'last_known_time')} ago)" if node.HasField("last_known_time") else ""
+    incident, next_contact = (node.reconnect_incident, format_due_time(node.connectivity, "return_eta"))
     has_incident = incident.kind and not incident.HasField("resolve_time")
     # A topic without cells is omitted. A topic whose cells are all empty is unknown.
     cells_by_topic: dict[str, list[Cell]] = {
@@ -308,9 +271,7 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
     width = max(map(len, cells_by_topic)) + 1
     for topic, cells in cells_by_topic.items():
         if cells:
-            session.output.line(
-                f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"])
-            )
+            session.output.line(f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"]))
 
 
 def _explain_phase(lifecycle: lifecycle_pb2.LifecycleState) -> str:
@@ -320,9 +281,7 @@ def _explain_phase(lifecycle: lifecycle_pb2.LifecycleState) -> str:
 def _format_sources(node: node_pb2.Node) -> str:
     """Lists the declarations that decide the node's desired state."""
     sources = [
-        "the node's own desired state"
-        if source == node.name
-        else f"policy {options.short_name(source)}"
+        "the node's own desired state" if source == node.name else f"policy {options.short_name(source)}"
         for source in sorted(set(node.effective_desired_state.decided_by.values()))
     ]
     return _join_for_summary(sources) or "no policy"
@@ -330,9 +289,7 @@ def _format_sources(node: node_pb2.Node) -> str:
 
 def _join_for_summary(items: list[str]) -> str:
     omitted_count = len(items) - MAX_SUMMARY_ITEMS
-    return ", ".join(items[:MAX_SUMMARY_ITEMS]) + (
-        f" and {omitted_count} more" if omitted_count > 0 else ""
-    )
+    return ", ".join(items[:MAX_SUMMARY_ITEMS]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
 
 
 def _compare_versions(node: node_pb2.Node) -> list[_ComponentComparison]:
@@ -346,16 +303,11 @@ def _compare_configurations(node: node_pb2.Node) -> list[_ComponentComparison]:
         for name, spec in node.effective_desired_state.desired_state.components.items()
         if spec.HasField("configuration")
     }
-    actual_hashes = {
-        component.name: _short_hash(component.config_hash)
-        for component in node.actual_state.components
-    }
+    actual_hashes = {component.name: _short_hash(component.config_hash) for component in node.actual_state.components}
     return _pair_by_component(desired_hashes, actual_hashes)
 
 
-def _pair_by_component(
-    desired: Mapping[str, str], actual: Mapping[str, str]
-) -> list[_ComponentComparison]:
+def _pair_by_component(desired: Mapping[str, str], actual: Mapping[str, str]) -> list[_ComponentComparison]:
     return [
         _ComponentComparison(name, desired.get(name, ""), actual.get(name, ""))
         for name in sorted({*desired, *actual})
@@ -366,11 +318,8 @@ def _pair_by_component(
 def _format_comparisons(comparisons: list[_ComponentComparison]) -> str:
     """Formats a summary line. Differences come first, so that they are the last to be omitted."""
     parts = [
-        f"{name} {actual or 'not reported'}"
-        + (f" (desired: {desired})" if desired not in ("", actual) else "")
-        for name, desired, actual in sorted(
-            comparisons, key=lambda pair: pair.desired in ("", pair.actual)
-        )
+        f"{name} {actual or 'not reported'}" + (f" (desired: {desired})" if desired not in ("", actual) else "")
+        for name, desired, actual in sorted(comparisons, key=lambda pair: pair.desired in ("", pair.actual))
     ]
     return _join_for_summary(parts) or "not reported"
 
@@ -381,17 +330,11 @@ def _format_last_known_good(node: node_pb2.Node) -> str:
     good_state = node.last_known_good
     parts = [
         f"{component.name} {component.version}".strip()
-        + (
-            f" with configuration {_short_hash(component.config_hash)}"
-            if component.config_hash
-            else ""
-        )
+        + (f" with configuration {_short_hash(component.config_hash)}" if component.config_hash else "")
         + ("" if component.is_health_measured else " (health not measured)")
         for component in good_state.components
     ] or ["no components"]
-    suffix = (
-        f" at {format_time(good_state.report_time)}" if good_state.HasField("report_time") else ""
-    )
+    suffix = f" at {format_time(good_state.report_time)}" if good_state.HasField("report_time") else ""
     suffix += f"; caveat: {good_state.caveat}" if good_state.caveat else ""
     return f"{', '.join(parts)}; from {'the latest' if good_state.is_last_report else 'an earlier'} report{suffix}"
 
@@ -425,9 +368,7 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
 
 def _show_gauges(session: Session, node: node_pb2.Node) -> None:
     """Prints the node's measured values and their age, if it has any."""
-    rows: list[list[Cell]] = [
-        [name, value, age(node, "gauge_time")] for name, value in format_gauges(node).items()
-    ]
+    rows: list[list[Cell]] = [[name, value, age(node, "gauge_time")] for name, value in format_gauges(node).items()]
     if rows:
         session.output.line()
         session.output.table(("MEASUREMENT", "VALUE", "AGE"), rows, "")
@@ -440,27 +381,19 @@ def _show_trust(session: Session, node: node_pb2.Node) -> None:
     if node.trust.steps:
         print_line("trust chain:")
     for step in node.trust.steps:
-        print_line(
-            f"  {step.name:<16} {TRUST_BASIS_LABELS.get(step.basis, '?'):<16} {step.message}"
-        )
+        print_line(f"  {step.name:<16} {TRUST_BASIS_LABELS.get(step.basis, '?'):<16} {step.message}")
     print_line(f"trust score: {format_trust_score(node)}")
     for reason in node.trust.reasons:
         print_line(f"  capped at {reason.score_limit:g}: {reason.message}")
     accept_flags = []
     for difference in node.supply_chain.hardware_check.differences:
-        print_line(
-            f"hardware: {difference.field} is {difference.reported!r}, expected {difference.expected!r}"
-        )
-        accept_flags.append(
-            f"--{difference.field.replace('serial', 'hardware-serial')}={difference.reported}"
-        )
+        print_line(f"hardware: {difference.field} is {difference.reported!r}, expected {difference.expected!r}")
+        accept_flags.append(f"--{difference.field.replace('serial', 'hardware-serial')}={difference.reported}")
     if any(reason.reason == "SERIAL_VANISHED" for reason in node.trust.reasons):
         print_line("hardware: the serial number is no longer reported")
         accept_flags.append("--hardware-serial=none")
     if accept_flags:
-        print_line(
-            f"  to accept the change: souverixctl set node {node.id} {shlex.join(accept_flags)}"
-        )
+        print_line(f"  to accept the change: souverixctl set node {node.id} {shlex.join(accept_flags)}")
     if node.supply_chain.hardware_caveat:
         print_line(f"hardware: {node.supply_chain.hardware_caveat}")
     if compliance := format_compliance(node):
@@ -490,14 +423,8 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
     # Use the controller's drift results too, because two builds can share a version number but differ in content.
     drifting_fields = {
         *(difference.field for difference in drift.component_drifts),
-        *(
-            get_component_field(difference.component, "target_version")
-            for difference in drift.version_drifts
-        ),
-        *(
-            get_component_field(difference.component, "configuration")
-            for difference in drift.config_drift.details
-        ),
+        *(get_component_field(difference.component, "target_version") for difference in drift.version_drifts),
+        *(get_component_field(difference.component, "configuration") for difference in drift.config_drift.details),
     }
     rows: list[list[Cell]] = []
     for label, field, values in (
@@ -511,9 +438,7 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
             source = f" by {sources.pop(path)}" if path in sources else ""
             rows.append([f"{name} {label}", desired + source, reported, build_status_cell(state)])
     rows += [
-        [path, f"by {source}", "", ""]
-        for path, source in sorted(sources.items())
-        if "configuration" in path.split(".")
+        [path, f"by {source}", "", ""] for path, source in sorted(sources.items()) if "configuration" in path.split(".")
     ]
     rows.append(_build_policy_row(node))
     rows.append(["health", "", format_health(node), actual.runtime.health_reason])
@@ -526,20 +451,12 @@ def _build_policy_row(node: node_pb2.Node) -> list[Cell]:
     active_text = f"{actual.policy} {actual.policy_version}".strip()
     desired_text = f"{policy_drift.policy} {policy_drift.policy_version}".strip()
     desired_text = desired_text or node.effective_desired_state.desired_state.policy
-    is_match = not desired_text or active_text in (
-        desired_text,
-        f"{desired_text} {actual.policy_version}",
-    )
+    is_match = not desired_text or active_text in (desired_text, f"{desired_text} {actual.policy_version}")
     # A node reports no policy after a rollback. The missing policy is not shown as a difference if the node is fully
     # compliant.
     is_compliant = node.drift.compliance.score == 1 and not active_text
     difference = "differs" if active_text or policy_drift.violations else "UNKNOWN"
-    return [
-        "policy",
-        desired_text,
-        active_text,
-        build_status_cell("" if is_match or is_compliant else difference),
-    ]
+    return ["policy", desired_text, active_text, build_status_cell("" if is_match or is_compliant else difference)]
 
 
 def _short_hash(digest: str) -> str:
@@ -567,10 +484,7 @@ def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> No
             value = MessageToDict(reply.value) if reply.HasField("value") else "not set"
             session.output.line(f"{reply.field}: {_format_value(value)}")
         session.output.line()
-        columns = {
-            **EXPLANATION_COLUMNS,
-            "CONTENT": lambda reason: _format_declared_value(reason.event, reply.field),
-        }
+        columns = {**EXPLANATION_COLUMNS, "CONTENT": lambda reason: _format_declared_value(reason.event, reply.field)}
         show_table(session, columns, reply.chain, "no event has affected this field")
 
     present(session, reply, show)

@@ -38,9 +38,7 @@ def is_bulk_selection(name: str, option_values: Mapping[str, Any]) -> bool:
 
 
 def change_selected_nodes(
-    session: Session,
-    option_values: Mapping[str, Any],
-    change_node: Callable[[str, Mapping[str, Any]], object],
+    session: Session, option_values: Mapping[str, Any], change_node: Callable[[str, Mapping[str, Any]], object]
 ) -> None:
     """Lists the selected nodes, asks for confirmation, and calls `change_node` with each node's name and the options.
 
@@ -78,10 +76,7 @@ def change_selected_nodes(
             }
         )
     else:
-        for heading, failures in (
-            ("ERROR", rejections),
-            ("ERROR (OUTCOME UNKNOWN)", unknown_outcomes),
-        ):
+        for heading, failures in (("ERROR", rejections), ("ERROR (OUTCOME UNKNOWN)", unknown_outcomes)):
             if failures:
                 output.table(("NODE", heading), list(failures.items()), "")
     changed_count_text = format_count(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
@@ -94,6 +89,5 @@ def change_selected_nodes(
     if rejections:
         raise ClientError(
             f"{len(rejections)} of {format_count(len(nodes), 'node')} could not be changed",
-            "fix the listed errors and run the command again; this is safe for nodes that were "
-            "already changed",
+            "fix the listed errors and run the command again; this is safe for nodes that were already changed",
         )

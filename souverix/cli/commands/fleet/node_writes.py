@@ -9,20 +9,11 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.component_options import (
-    ComponentEdits,
-    declaration_options,
-    get_node_component_names,
-)
+from souverix.cli.component_options import ComponentEdits, declaration_options, get_node_component_names
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import build_node_encryptor
 from souverix.cli.placement_warnings import warn_about_child_controllers
-from souverix.cli.requests import (
-    apply_options,
-    retry_on_etag_mismatch,
-    send,
-    with_fingerprint,
-)
+from souverix.cli.requests import apply_options, retry_on_etag_mismatch, send, with_fingerprint
 from souverix.cli.results import present_write
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
@@ -46,9 +37,7 @@ def create_node(session: Session, file: str | None, **option_values: Any) -> Non
     souverixctl create node -f node.yaml
     """
     from_file = read_resource(file, "node", node_pb2.Node) if file else node_pb2.Node()
-    request = node_pb2.CreateNodeRequest(
-        node_id=from_file.id, domain=from_file.domain, spec=from_file.spec
-    )
+    request = node_pb2.CreateNodeRequest(node_id=from_file.id, domain=from_file.domain, spec=from_file.spec)
     if from_file.HasField("desired_state"):
         request.desired_state.CopyFrom(from_file.desired_state)
     apply_options(request.spec, option_values)
@@ -78,19 +67,13 @@ def move_node(session: Session, **option_values: Any) -> None:
 @verbs.set_.command("desired-state")
 @options.node_argument
 @declaration_options
-@option(
-    "--policy ID",
-    "Policy for the node to follow. Looked up in the node's domain first, then in its ancestors.",
-)
+@option("--policy ID", "Policy for the node to follow. Looked up in the node's domain first, then in its ancestors.")
 @options.constraint_options
 @option(
-    "--replace",
-    "Replace the entire desired state instead of merging. With no other options, clears the desired state.",
+    "--replace", "Replace the entire desired state instead of merging. With no other options, clears the desired state."
 )
 @options.change_options
-def set_desired_state(
-    session: Session, name: str, replace: bool, etag: str | None, **option_values: Any
-) -> None:
+def set_desired_state(session: Session, name: str, replace: bool, etag: str | None, **option_values: Any) -> None:
     """Set one node's desired state, overriding its policies.
 
     Only the fields that you specify are changed, and concurrent changes to other fields are preserved. With --etag, the
@@ -114,19 +97,12 @@ def set_desired_state(
         if edits:
             if not replace:
                 _, current_node = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
-                updated_node.desired_state.components.MergeFrom(
-                    current_node.desired_state.components
-                )
+                updated_node.desired_state.components.MergeFrom(current_node.desired_state.components)
                 updated_node.etag = etag or current_node.etag
-            edits.apply_to(
-                updated_node.desired_state,
-                lambda: get_node_component_names(NODES.fetch(session, name)[1]),
-            )
+            edits.apply_to(updated_node.desired_state, lambda: get_node_component_names(NODES.fetch(session, name)[1]))
             set_paths.append("components")
         if not set_paths and not replace:
-            raise BadInput(
-                "no changes specified", "set at least one field, such as --version sip=2.1.0"
-            )
+            raise BadInput("no changes specified", "set at least one field, such as --version sip=2.1.0")
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
         request.update_mask.paths[:] = paths
         return send(session, request, option_values)

@@ -11,17 +11,8 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import completion, listing, options, verbs
 from souverix.cli.commands import projections
-from souverix.cli.commands.fleet.node_selection import (
-    change_selected_nodes,
-    is_bulk_selection,
-    selection_options,
-)
-from souverix.cli.editing import (
-    LABELS_HELP,
-    add_edit,
-    parse_label_changes,
-    write_labels,
-)
+from souverix.cli.commands.fleet.node_selection import change_selected_nodes, is_bulk_selection, selection_options
+from souverix.cli.editing import LABELS_HELP, add_edit, parse_label_changes, write_labels
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import Cell, styled
 from souverix.cli.output.reported_columns import reported_columns
@@ -72,10 +63,7 @@ def format_connectivity_mode(node: node_pb2.Node) -> Cell:
     unreachable_for = age(connectivity, "unreachable_since_time")
     if connectivity.HasField("next_sync_time") or connectivity.air_gapped:
         return enum_cell(connectivity.last_known, "mode").append(f" as of {unreachable_for} ago")
-    return styled(
-        f"unknown {unreachable_for} (was {enum_field_name(connectivity.last_known, 'mode')})",
-        "magenta",
-    )
+    return styled(f"unknown {unreachable_for} (was {enum_field_name(connectivity.last_known, 'mode')})", "magenta")
 
 
 def format_last_seen(node: node_pb2.Node) -> str:
@@ -145,10 +133,7 @@ NODES = Resource(
     spec_options=(
         option("--kind", "Node kind.", type=options.EnumChoice(node_pb2.NodeKind)),
         option("--display-name NAME", "Human-readable name."),
-        option(
-            "--component-type NAME",
-            "The component whose version is shown as the node's version, such as sip.",
-        ),
+        option("--component-type NAME", "The component whose version is shown as the node's version, such as sip."),
         option("--region REGION", "Region where the node is located (informational)."),
         option("--zone ZONE", "Zone where the node is located (informational)."),
         option(
@@ -174,8 +159,7 @@ add_edit(NODES)
 @option("--order-by FIELDS", "Fields to sort by, such as 'score desc, version'. Default: id.")
 @option(
     "--count-by FIELD",
-    "Count nodes grouped by this field, using the same field names as --filter. Shows 20 groups "
-    "unless --limit is set.",
+    "Count nodes grouped by this field, using the same field names as --filter. Shows 20 groups unless --limit is set.",
     "group_by",
 )
 @projections.window_options()
@@ -193,9 +177,7 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     """
     if name and not NODES.is_single_watch(option_values, "as_of_time"):
         get_request = node_pb2.GetNodeRequest(name=name, as_of_time=option_values["as_of_time"])
-        reply = _fetch_without_stale_policies(
-            session, get_request, lambda: session.connection.call(get_request)
-        )
+        reply = _fetch_without_stale_policies(session, get_request, lambda: session.connection.call(get_request))
         present_rows(session, reply, NODES.columns, [reply.node])
         return
     if option_values["group_by"]:
@@ -204,9 +186,7 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     request = node_pb2.ListNodesRequest()
     if name:
         request.domain = NODES.fetch(session, name, read_mask=PLACEMENT_MASK)[1].domain
-    show_nodes = partial(
-        listing.send_list, session, request, option_values, NODES.columns, "no nodes", name
-    )
+    show_nodes = partial(listing.send_list, session, request, option_values, NODES.columns, "no nodes", name)
     if not option_values["watch"]:
         uses_basic_view = session.output.format in (Format.TABLE, Format.NAME)
         request.view = node_pb2.NODE_VIEW_BASIC if uses_basic_view else node_pb2.NODE_VIEW_FULL
@@ -224,9 +204,7 @@ COUNT_COLUMNS: Columns = {
 
 
 def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> None:
-    options.reject_other_options(
-        "--count-by", "group_by", "domain", "include_subtree", "filter", "as_of_time", "limit"
-    )
+    options.reject_other_options("--count-by", "group_by", "domain", "include_subtree", "filter", "as_of_time", "limit")
     request = node_pb2.CountNodesRequest()
     if options.is_given("limit"):
         request.max_groups = min(option_values["limit"] or MAX_GROUPS, MAX_GROUPS)
@@ -239,9 +217,7 @@ def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> Non
     print_data_age(session, reply)
 
 
-def _fetch_without_stale_policies(
-    session: Session, request: Any, fetch: Callable[[], Reply]
-) -> Reply:
+def _fetch_without_stale_policies(session: Session, request: Any, fetch: Callable[[], Reply]) -> Reply:
     """Returns the result of `fetch`, which must send `request`. Raises ApiError.
 
     If --current is set and the policies cannot be confirmed as current, retries without the policy-dependent fields.
@@ -274,11 +250,7 @@ def _fetch_without_stale_policies(
 @options.change_options
 def _label_nodes(session: Session, arguments: Sequence[str], **option_values: Any) -> None:
     first_argument, *other_arguments = arguments
-    name = (
-        ""
-        if "=" in first_argument or first_argument.endswith("-")
-        else options.full_name("nodes/*", first_argument)
-    )
+    name = "" if "=" in first_argument or first_argument.endswith("-") else options.full_name("nodes/*", first_argument)
     changes = parse_label_changes(other_arguments if name else arguments)
 
     def write(node: str, option_values: Mapping[str, Any]) -> Any:
@@ -309,14 +281,9 @@ def _check_wait_conditions(client: Client, name: str, filters: Sequence[str]) ->
     request = node_pb2.ListNodesRequest(
         domain=node.domain, filter=f'{conditions} AND id = "{node.id}"', read_mask=PLACEMENT_MASK
     )
-    return (
-        "" if client.fetch_all(request).nodes else f"the node does not match {', '.join(filters)}"
-    )
+    return "" if client.fetch_all(request).nodes else f"the node does not match {', '.join(filters)}"
 
 
 add_wait(
-    NODES,
-    "mode=LIVE",
-    _check_wait_conditions,
-    "A filter in `get nodes` syntax, such as mode=LIVE or 'version >= 2.1'",
+    NODES, "mode=LIVE", _check_wait_conditions, "A filter in `get nodes` syntax, such as mode=LIVE or 'version >= 2.1'"
 )

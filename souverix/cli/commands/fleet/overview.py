@@ -39,12 +39,7 @@ def _format_counts(counts: Iterable[Any], field: str) -> Text:
     Nodes that have never reported, or whose controller is unreachable, are counted as UNKNOWN.
     """
     parts = [
-        Text(" ").join(
-            [
-                build_status_cell(enum_field_name(count, field) or "UNKNOWN"),
-                Text(str(count.node_count)),
-            ]
-        )
+        Text(" ").join([build_status_cell(enum_field_name(count, field) or "UNKNOWN"), Text(str(count.node_count))])
         for count in counts
     ]
     return Text(", ").join(parts) if parts else styled("")
@@ -54,9 +49,7 @@ def _format_health(domain: domain_pb2.Domain) -> Text:
     summary = domain.summary
     cell = _format_counts((count for count in summary.healths if count.health), "health")
     if last_known_count := summary.last_known_healthy_node_count:
-        cell.append(
-            f" ({last_known_count} last known OK, up to {age(summary, 'oldest_report_time')} ago)"
-        )
+        cell.append(f" ({last_known_count} last known OK, up to {age(summary, 'oldest_report_time')} ago)")
     return cell
 
 
@@ -91,9 +84,7 @@ COLUMNS: Columns = {
 @projections.window_options()
 @listing.options(watch=True, has_node_filter=True)
 @options.limit_option
-def get_overview(
-    session: Session, target: str, domain: str | None, watch: bool, limit: int, **selection: Any
-) -> None:
+def get_overview(session: Session, target: str, domain: str | None, watch: bool, limit: int, **selection: Any) -> None:
     """Show node counts by connectivity, phase, health, version and drift for a domain and its subdomains.
 
     Without DOMAIN, all domains are shown. Each row includes the domain's subdomains, and a cluster includes its
@@ -122,15 +113,10 @@ def get_overview(
 def _watch_overview(session: Session, domain: str, node_filter: str | None) -> None:
     """Prints the table for the initial state, and again after each batch of changes."""
     request = domain_pb2.WatchDomainsRequest(
-        domain=domain,
-        include_subtree=True,
-        view=domain_pb2.DOMAIN_VIEW_SUMMARY,
-        node_filter=node_filter,
+        domain=domain, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY, node_filter=node_filter
     )
     if session.output.rows_only:
-        listing.print_changes(
-            session, map(_include_cluster_members, session.connection.watch(request)), COLUMNS
-        )
+        listing.print_changes(session, map(_include_cluster_members, session.connection.watch(request)), COLUMNS)
         return
     domains: dict[str, domain_pb2.Domain] = {}
     has_changed = True
@@ -149,9 +135,7 @@ def _watch_overview(session: Session, domain: str, node_filter: str | None) -> N
             has_changed = False
 
 
-def _include_cluster_members(
-    reply: domain_pb2.WatchDomainsResponse,
-) -> domain_pb2.WatchDomainsResponse:
+def _include_cluster_members(reply: domain_pb2.WatchDomainsResponse) -> domain_pb2.WatchDomainsResponse:
     if reply.changed.HasField("cluster_summary"):
         reply.changed.CopyFrom(with_cluster_members(reply.changed))
     return reply

@@ -60,11 +60,7 @@ POLICIES = Resource(
     },
     spec_options=(
         option("--display-name NAME", "Human-readable name."),
-        option(
-            "--policy-version LABEL",
-            "Version label for the policy, such as policy-v2.1.",
-            "version",
-        ),
+        option("--policy-version LABEL", "Version label for the policy, such as policy-v2.1.", "version"),
         declaration_options,
         options.key_holder_option,
         option(
@@ -97,14 +93,8 @@ POLICIES = Resource(
     warning=lambda policy, _: format_ownership_warning(policy),
     node_impact=NodeImpact(
         methods=("Create", "Update", "Delete"),
-        fields=[
-            f.name
-            for f in policy_pb2.PolicySpec.DESCRIPTOR.fields
-            if f.name not in ("display_name", "labels")
-        ],
-        node_filter=lambda spec: " AND ".join(
-            f"tags:{json.dumps(tag, ensure_ascii=False)}" for tag in spec.tags
-        ),
+        fields=[f.name for f in policy_pb2.PolicySpec.DESCRIPTOR.fields if f.name not in ("display_name", "labels")],
+        node_filter=lambda spec: " AND ".join(f"tags:{json.dumps(tag, ensure_ascii=False)}" for tag in spec.tags),
     ),
 )
 POLICIES.add_get()
@@ -144,8 +134,6 @@ def get_advice(session: Session, name: str) -> None:
             session.output.line(*row)
         if reply.advice in (advice_pb2.ADVICE_UNSAFE, advice_pb2.ADVICE_WAIT):
             node_filter = f"policy = {policy} AND (health != OK OR drift.state != IN_SPEC)"
-            session.output.note(
-                f"see souverixctl get nodes --domain {domain} --filter '{node_filter}'"
-            )
+            session.output.note(f"see souverixctl get nodes --domain {domain} --filter '{node_filter}'")
 
     present(session, reply, show)

@@ -7,12 +7,7 @@ from collections.abc import Iterable, Iterator
 from souverix.cli import options
 from souverix.cli.output.times import duration_seconds
 from souverix.cli.session import Session
-from souverix.client.rollouts import (
-    describe_planned_site,
-    describe_restart,
-    describe_update,
-    vulnerability_lines,
-)
+from souverix.client.rollouts import describe_planned_site, describe_restart, describe_update, vulnerability_lines
 from souverix.formatting import format_count, format_whole_duration
 from souverix.v1 import job_pb2, plan_pb2, policy_pb2
 
@@ -21,10 +16,7 @@ MAX_DOMAINS = 10
 
 
 def preview_write(
-    session: Session,
-    old_policy: policy_pb2.Policy | None,
-    new_policy: policy_pb2.Policy | None,
-    is_dry_run: bool,
+    session: Session, old_policy: policy_pb2.Policy | None, new_policy: policy_pb2.Policy | None, is_dry_run: bool
 ) -> None:
     """Previews a policy write. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise.
 
@@ -37,20 +29,14 @@ def preview_write(
     # Also preview if a component has a version but no updater. Nodes silently ignore such a component if its name is
     # mistyped, so only the preview reveals the typo.
     components = new_policy.spec.components.values() if new_policy else ()
-    if shows_warnings or any(
-        component.target_version and not component.updater for component in components
-    ):
-        request = policy_pb2.PreviewPolicyRequest(
-            name=policy.name, spec=new_policy.spec if new_policy else None
-        )
+    if shows_warnings or any(component.target_version and not component.updater for component in components):
+        request = policy_pb2.PreviewPolicyRequest(name=policy.name, spec=new_policy.spec if new_policy else None)
         preview = session.connection.call(request)
         problems = [*preview.blockers, *(preview.warnings if shows_warnings else ())]
         _print_preview(session, format_plan(preview), problems, is_dry_run)
 
 
-def preview_job(
-    session: Session, _before: job_pb2.Job | None, job: job_pb2.Job, is_dry_run: bool
-) -> None:
+def preview_job(session: Session, _before: job_pb2.Job | None, job: job_pb2.Job, is_dry_run: bool) -> None:
     """Previews a job. Prints the full plan for a dry run; otherwise prints only blockers and warnings. Raises
     ApiError.
     """
@@ -77,9 +63,7 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
         yield f"warning: the plan includes {format_count(unexamined_count, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
         if source := effect.overridden_by:
-            overriding_source = (
-                "a node override" if source == "node" else f"policy {options.short_name(source)}"
-            )
+            overriding_source = "a node override" if source == "node" else f"policy {options.short_name(source)}"
             yield f"overridden: {effect.field} on {format_count(effect.node_count, 'node')}, by {overriding_source}"
     for change in preview.vulnerability_changes:
         heading = f"vulnerabilities, {describe_update(change)}"
@@ -92,9 +76,7 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     yield from _format_problems(preview)
 
 
-def _print_preview(
-    session: Session, lines: Iterable[str], problems: Iterable[str], is_dry_run: bool
-) -> None:
+def _print_preview(session: Session, lines: Iterable[str], problems: Iterable[str], is_dry_run: bool) -> None:
     if is_dry_run and session.output.is_table:
         for line in lines:
             session.output.line(line)
@@ -103,9 +85,7 @@ def _print_preview(
             session.output.warn(problem)
 
 
-def _format_problems(
-    preview: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse,
-) -> Iterator[str]:
+def _format_problems(preview: policy_pb2.PreviewPolicyResponse | job_pb2.PreviewJobResponse) -> Iterator[str]:
     yield from (f"blocker: {blocker}" for blocker in preview.blockers)
     yield from (f"warning: {warning}" for warning in preview.warnings)
 
@@ -128,10 +108,7 @@ def _format_waves(plan: plan_pb2.RolloutPlan, verb: str, noun: str) -> Iterator[
         name = f" ({wave.name})" if wave.name else ""
         yield f"  wave {wave_number}{name}: {_describe_nodes(wave)}"
     if len(plan.domains) > 1:
-        yield from (
-            f"  in {domain.name}: {_describe_nodes(domain)}"
-            for domain in plan.domains[:MAX_DOMAINS]
-        )
+        yield from (f"  in {domain.name}: {_describe_nodes(domain)}" for domain in plan.domains[:MAX_DOMAINS])
     if omitted_domains := plan.domains[MAX_DOMAINS:]:
         yield f"  and in {format_count(len(omitted_domains), 'more domain')}"
 

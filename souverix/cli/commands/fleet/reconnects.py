@@ -38,9 +38,7 @@ COLUMNS: Columns = {
     "DONE": lambda replay: str(_count_received_reports(replay)),
     "TOTAL": "reports_total",
     "PERCENT": _format_progress,
-    Minor("RATE"): lambda replay: (
-        f"{replay.rate_per_s:.4g}/s" if replay.HasField("rate_per_s") else ""
-    ),
+    Minor("RATE"): lambda replay: f"{replay.rate_per_s:.4g}/s" if replay.HasField("rate_per_s") else "",
     "REMAINING": _format_time_remaining,
     Minor("ELAPSED"): "elapsed",
     "DRIFT": "drift_objects",
@@ -92,6 +90,4 @@ def get_reconnects(session: Session, watch: bool, limit: int, **option_values: A
     reply = fetch(limit)
     present_rows(session, reply, COLUMNS, reply.reconnects, "no nodes are replaying a backlog")
     if reply.deferred_nodes:
-        session.output.note(
-            f"at least {format_count(reply.deferred_nodes, 'more node')} waiting to connect"
-        )
+        session.output.note(f"at least {format_count(reply.deferred_nodes, 'more node')} waiting to connect")

@@ -25,9 +25,7 @@ def _parse_vertex(context: click.Context, option: click.Parameter, text: str | N
     return text and (text if text.startswith("domains/") else options.full_name("nodes/*", text))
 
 
-_description_option = option(
-    "--description TEXT", "Human-readable description of the relationship."
-)
+_description_option = option("--description TEXT", "Human-readable description of the relationship.")
 
 RELATIONSHIPS = Resource(
     message=graph_pb2.Relationship,
@@ -53,13 +51,7 @@ RELATIONSHIPS = Resource(
             "vertex",
             callback=_parse_vertex,
         ),
-        option(
-            "--type",
-            "Filter by relationship type. Repeatable.",
-            "types",
-            multiple=True,
-            type=_TYPE_CHOICE,
-        ),
+        option("--type", "Filter by relationship type. Repeatable.", "types", multiple=True, type=_TYPE_CHOICE),
         options.tag_filter_option,
     ),
     spec_options=(
@@ -86,12 +78,9 @@ add_wait(RELATIONSHIPS, "delete")
     required=True,
     type=_TYPE_CHOICE,
 )
+@option("--id ID", "Relationship ID. Default: generated from the endpoints and type.", "relationship_id")
 @option(
-    "--id ID", "Relationship ID. Default: generated from the endpoints and type.", "relationship_id"
-)
-@option(
-    "--domain DOMAIN",
-    "Domain that owns the relationship. Default: the nearest domain that contains both endpoints.",
+    "--domain DOMAIN", "Domain that owns the relationship. Default: the nearest domain that contains both endpoints."
 )
 @_description_option
 @options.set_tags_option

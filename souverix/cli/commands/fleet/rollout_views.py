@@ -119,9 +119,7 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     output.note("; ".join(filter(None, totals)))
 
 
-def show_rollout_details(
-    session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int
-) -> None:
+def show_rollout_details(session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int) -> None:
     """Prints the rollout's safety assessment, the `limit` domains with the largest disruption budgets, and the nodes
     that have not been updated yet.
     """
@@ -143,11 +141,7 @@ def show_rollout_details(
         "site": len(report.sites) - limit,
         "node": report.node_count - len(report.nodes),
     }
-    if omitted_parts := [
-        format_count(number, f"more {noun}")
-        for noun, number in omitted_counts.items()
-        if number > 0
-    ]:
+    if omitted_parts := [format_count(number, f"more {noun}") for noun, number in omitted_counts.items() if number > 0]:
         output.note(f"{' and '.join(omitted_parts)} not shown; raise --limit")
     for note in (*report.warnings, *disconnected_domain_warnings(report.domains)):
         output.warn(note)
@@ -163,9 +157,7 @@ def _format_progress(*waves: rollout_pb2.RolloutWaveCounts) -> str:
     return f"{count_updated_nodes(*waves)}/{nodes}" if nodes else ""
 
 
-def _show_domains(
-    session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int
-) -> None:
+def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int) -> None:
     """Prints an indented tree of the `limit` domains that hold the largest part of the disruption budget."""
     largest_first = sorted(domains, key=lambda domain: domain.returned - domain.granted)
     visible_domains = {domain.domain for domain in largest_first[:limit]}

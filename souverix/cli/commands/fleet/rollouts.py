@@ -12,11 +12,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
 from souverix.cli.commands.fleet.policies import POLICIES, format_ownership_warning
-from souverix.cli.commands.fleet.rollout_views import (
-    format_rollout_progress,
-    show_rollout,
-    show_rollout_details,
-)
+from souverix.cli.commands.fleet.rollout_views import format_rollout_progress, show_rollout, show_rollout_details
 from souverix.cli.confirmation import yes_option
 from souverix.cli.errors import RolloutStopped
 from souverix.cli.output.output import as_document
@@ -77,10 +73,8 @@ def require_not_stopped(rollout: rollout_pb2.Rollout, next_step: str = "") -> No
     if is_rollout_stopped(rollout):
         name, noun = scoped_id(rollout), "job" if is_job(rollout) else "rollout"
         raise RolloutStopped(
-            f"{noun} {name} is {enum_field_name(rollout, 'state')}"
-            + (rollout.reason and f": {rollout.reason}"),
-            next_step
-            or f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
+            f"{noun} {name} is {enum_field_name(rollout, 'state')}" + (rollout.reason and f": {rollout.reason}"),
+            next_step or f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
         )
 
 
@@ -145,15 +139,8 @@ def _get_rollout_name(name: str, targets_job: bool, subdomain: str | None = None
     "Show only this subdomain. Default: the part that you may read, or the controller's air-gapped site."
 )
 @option("-w --watch", "Show every change until the rollout completes, pauses or has rolled back.")
-@option(
-    "--limit N",
-    "Maximum number of rows in the node and domain tables.",
-    type=click.IntRange(1, 1000),
-    default=20,
-)
-def status(
-    session: Session, name: str, targets_job: bool, subdomain: str | None, watch: bool, limit: int
-) -> None:
+@option("--limit N", "Maximum number of rows in the node and domain tables.", type=click.IntRange(1, 1000), default=20)
+def status(session: Session, name: str, targets_job: bool, subdomain: str | None, watch: bool, limit: int) -> None:
     """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
     With --watch, the exit code is 11 if the rollout is paused, aborted or expired.
@@ -167,18 +154,14 @@ def status(
     except ApiError as error:
         if error.code is StatusCode.NOT_FOUND and not targets_job:
             with suppress(ApiError):
-                ROLLOUTS.fetch(
-                    session, _get_rollout_name(name, targets_job=True, subdomain=subdomain)
-                )
+                ROLLOUTS.fetch(session, _get_rollout_name(name, targets_job=True, subdomain=subdomain))
                 error.next_step = f"{options.short_name(name)} is a job: add --job"
         raise
     if output.is_table:
         show_rollout(session, rollout)
     if watch and not is_rollout_idle(rollout):
         rollout = _watch_rollout(session, rollout)
-    report = session.connection.call(
-        rollout_pb2.ExplainRolloutRequest(name=rollout.name, page_size=limit)
-    )
+    report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=rollout.name, page_size=limit))
     if output.is_table:
         show_rollout_details(session, report, limit)
     else:
@@ -245,23 +228,12 @@ def _add_control_command(verb: str, outcome: str, help_text: str, local_help: st
     @POLICIES.argument
     @_job_option
     @combined(*subdomain_options)
-    @option(
-        "--revision REVISION",
-        "Expected revision. The command fails if it would apply to a different revision.",
-    )
+    @option("--revision REVISION", "Expected revision. The command fails if it would apply to a different revision.")
     @options.reason_option
     @options.change_options
-    def run(
-        session: Session,
-        name: str,
-        targets_job: bool,
-        subdomain: str | None = None,
-        **option_values: Any,
-    ) -> None:
+    def run(session: Session, name: str, targets_job: bool, subdomain: str | None = None, **option_values: Any) -> None:
         short_name, name = options.short_name(name), _get_rollout_name(name, targets_job, subdomain)
-        reply = send(
-            session, rollout_pb2.ControlRolloutRequest(name=name, action=action), option_values
-        )
+        reply = send(session, rollout_pb2.ControlRolloutRequest(name=name, action=action), option_values)
         if reply.rollout.share_domain:
             _present_local_action(session, reply, outcome)
             name = reply.rollout.name
@@ -275,13 +247,10 @@ def _add_control_command(verb: str, outcome: str, help_text: str, local_help: st
                 "so the rollout is only paused",
             )
             session.output.warn(
-                "no nodes will roll back; to roll back a stable revision, use "
-                f"`souverixctl rollout undo {short_name}`"
+                f"no nodes will roll back; to roll back a stable revision, use `souverixctl rollout undo {short_name}`"
             )
         else:
-            present_write(
-                session, reply, f"rollout {short_name} {outcome} (revision {reply.revision})"
-            )
+            present_write(session, reply, f"rollout {short_name} {outcome} (revision {reply.revision})")
         if verb in ("pause", "abort"):
             _warn_about_partitions(session, name)
         elif verb != "approve":
@@ -291,9 +260,7 @@ def _add_control_command(verb: str, outcome: str, help_text: str, local_help: st
                 )
 
 
-def _present_local_action(
-    session: Session, reply: rollout_pb2.ControlRolloutResponse, outcome: str
-) -> None:
+def _present_local_action(session: Session, reply: rollout_pb2.ControlRolloutResponse, outcome: str) -> None:
     """Prints the result of an action on a share."""
     share = reply.rollout
     summary = f"{'job' if is_job(share) else 'rollout'} {scoped_id(share)} {outcome} in {share.share_domain}"
@@ -305,9 +272,7 @@ def _present_local_action(
             else f"{share.share_domain} has run no earlier revision, so its nodes no longer get the policy"
         )
     elif outcome == "resumed" and is_rollout_stopped(share):
-        session.output.warn(
-            f"the rollout is still {enum_field_name(share, 'state').lower()} upstream"
-        )
+        session.output.warn(f"the rollout is still {enum_field_name(share, 'state').lower()} upstream")
 
 
 def _warn_about_partitions(session: Session, name: str) -> None:
@@ -376,9 +341,7 @@ _add_control_command(
 @option("--lift-freezes", "With --group, also lift freezes and constraints.", "lifts_freezes")
 @options.required_reason_option
 @options.change_options
-def override(
-    session: Session, name: str, targets_job: bool, subdomain: str | None, **option_values: Any
-) -> None:
+def override(session: Session, name: str, targets_job: bool, subdomain: str | None, **option_values: Any) -> None:
     """Grant a policy or job a temporary exception from freezes and constraints, or from a redundancy group's limit.
 
     The exception is audited, and covers all of the policy's revisions until it expires. It replaces the domain's
@@ -392,9 +355,7 @@ def override(
     """
     name, short_name = _get_rollout_name(name, targets_job, subdomain), options.short_name(name)
     domain = name.split("/")[1]
-    request = rollout_pb2.ControlRolloutRequest(
-        name=name, action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE
-    )
+    request = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE)
     reply = send(session, request, option_values)
     is_ended = request.HasField("ttl") and not request.ttl.ToMilliseconds()
     noun, outcome = "job" if targets_job else "policy", "ended" if is_ended else "granted"
@@ -409,9 +370,7 @@ def override(
     "and was not aborted.",
     "revision",
 )
-@option(
-    "--skip-waves", "Start all waves immediately. The disruption budget and approvals still apply."
-)
+@option("--skip-waves", "Start all waves immediately. The disruption budget and approvals still apply.")
 @options.reason_option
 @yes_option
 @options.change_options
@@ -424,9 +383,7 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
     """
     request = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
     apply_options(request, option_values)
-    revisions = session.connection.fetch_all(
-        policy_pb2.ListPolicyRevisionsRequest(name=name)
-    ).revisions
+    revisions = session.connection.fetch_all(policy_pb2.ListPolicyRevisionsRequest(name=name)).revisions
     target_revision = _find_revision(name, revisions, request.revision)
     session.output.note(f"revision to restore: {target_revision.id}")
     current_policy = policy_pb2.Policy(name=name, spec=revisions[0].spec)
@@ -437,36 +394,26 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
         if target_revision.deleted
         else _build_undo_policy(current_policy, target_revision.spec, request.skip_waves)
     )
-    POLICIES.confirm_write(
-        session, request, name, lambda: (current_policy, restored_policy), option_values
-    )
+    POLICIES.confirm_write(session, request, name, lambda: (current_policy, restored_policy), option_values)
     reply = session.connection.call(request)
     # Restoring the latest revision changes no content. Users do this to skip a rollout's waves.
     is_rollback = target_revision.id != revisions[0].id
     outcome = "rolled back" if is_rollback else "reissued"
-    present_write(
-        session, reply, f"policy {options.short_name(name)} {outcome} as revision {reply.revision}"
-    )
+    present_write(session, reply, f"policy {options.short_name(name)} {outcome} as revision {reply.revision}")
     if is_rollback and (warning := format_ownership_warning(current_policy)):
         session.output.warn(warning)
 
 
-def _find_revision(
-    name: str, revisions: Sequence[policy_pb2.PolicyRevision], id: str
-) -> policy_pb2.PolicyRevision:
+def _find_revision(name: str, revisions: Sequence[policy_pb2.PolicyRevision], id: str) -> policy_pb2.PolicyRevision:
     """Returns the revision with the given ID, or the default undo target if `id` is empty. Raises BadInput."""
     for revision in revisions:
         if revision.id == id or (not id and revision.is_undo_target):
             return revision
     policy = options.short_name(name)
-    full_ids = " or ".join(
-        candidate.id for candidate in revisions if candidate.id.startswith(f"{id}-")
-    )
+    full_ids = " or ".join(candidate.id for candidate in revisions if candidate.id.startswith(f"{id}-"))
     raise BadInput(
         f"policy {policy} has no revision {id or 'to roll back to'}",
-        f"use the full ID: {full_ids}"
-        if full_ids
-        else f"list its revisions: souverixctl rollout history {policy}",
+        f"use the full ID: {full_ids}" if full_ids else f"list its revisions: souverixctl rollout history {policy}",
     )
 
 
@@ -475,9 +422,7 @@ def _build_undo_policy(
 ) -> policy_pb2.Policy:
     """Builds the policy to preview for an undo, combining `content` with the current strategy and constraints."""
     undo_policy = policy_pb2.Policy(name=policy.name, spec=content)
-    FieldMask(paths=["strategy", "constraints"]).MergeMessage(
-        policy.spec, undo_policy.spec, replace_message_field=True
-    )
+    FieldMask(paths=["strategy", "constraints"]).MergeMessage(policy.spec, undo_policy.spec, replace_message_field=True)
     if skips_waves and undo_policy.spec.strategy.waves:
         undo_policy.spec.strategy.ClearField("waves")
     return undo_policy

@@ -12,9 +12,7 @@ from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 
 #: An optional name, followed by a percentage, a filter or both.
-_WAVE_PATTERN = re.compile(
-    r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)"
-)
+_WAVE_PATTERN = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
 
 #: A threshold at the end of a wave.
 _THRESHOLD_PATTERN = re.compile(r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<value>\d{1,9}%?)")
@@ -24,18 +22,14 @@ def parse_wave(text: str) -> rollout_pb2.RolloutWave:
     """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; min-succeeded=2". Raises BadInput."""
     if threshold := _THRESHOLD_PATTERN.fullmatch(text.strip()):
         if threshold["name"] != "min-succeeded" or not threshold["value"].isdigit():
-            raise BadInput(
-                f"{text.rpartition(';')[2].strip()!r} is not a valid threshold",
-                "use min-succeeded=N",
-            )
+            raise BadInput(f"{text.rpartition(';')[2].strip()!r} is not a valid threshold", "use min-succeeded=N")
         wave = parse_wave(threshold["wave"])
         wave.min_succeeded = int(threshold["value"])
         return wave
     match = _WAVE_PATTERN.fullmatch(text.strip())
     if match is None or not (match["percent"] or match["filter"]):
         raise BadInput(
-            f"{text!r} is not a valid wave",
-            "use a filter or a percentage, such as 'canary: tags:lab' or 10%",
+            f"{text!r} is not a valid wave", "use a filter or a percentage, such as 'canary: tags:lab' or 10%"
         )
     return rollout_pb2.RolloutWave(
         name=match["name"] or "",

@@ -17,11 +17,7 @@ import click
 from cryptography import x509
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.supply.payloads import (
-    compute_file_digest,
-    read_release_files,
-    upload_file,
-)
+from souverix.cli.commands.supply.payloads import compute_file_digest, read_release_files, upload_file
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
@@ -73,9 +69,7 @@ def _format_satisfied_requirements(artifact: artifact_pb2.Artifact) -> str:
 
 def _format_signers(artifact: artifact_pb2.Artifact) -> str:
     findings = artifact.verdict.findings
-    return ", ".join(
-        dict.fromkeys(finding.signer for finding in findings if finding.valid and finding.signer)
-    )
+    return ", ".join(dict.fromkeys(finding.signer for finding in findings if finding.valid and finding.signer))
 
 
 def _format_flags(artifact: artifact_pb2.Artifact) -> str:
@@ -130,9 +124,7 @@ ARTIFACTS.add_describe()
 ARTIFACTS.add_set("--irreversible-reason 'it migrates the database'")
 ARTIFACTS.add_delete(
     "Nodes that run the artifact are not affected. Its version cannot be reused for different content.",
-    extra_options=[
-        option("--force", "Delete the artifact even if its version is declared or running.")
-    ],
+    extra_options=[option("--force", "Delete the artifact even if its version is declared or running.")],
 )
 add_edit(ARTIFACTS)
 add_label(ARTIFACTS)
@@ -170,21 +162,14 @@ def extract_signature(data: bytes) -> bytes:
 def read_certificates(path: str) -> list[bytes]:
     """Reads a PEM file and returns its certificates in DER format. Raises BadInput or FilesUnusable."""
     try:
-        return [
-            to_der(certificate) for certificate in x509.load_pem_x509_certificates(read_file(path))
-        ]
+        return [to_der(certificate) for certificate in x509.load_pem_x509_certificates(read_file(path))]
     except (ValueError, x509.InvalidVersion) as error:
         raise BadInput(f"{path} contains no valid PEM certificates: {error}") from error
 
 
 @verbs.create.command("artifact")
 @ARTIFACTS.argument
-@option(
-    "--kind",
-    "Artifact kind.",
-    type=options.EnumChoice(supply_chain_pb2.ArtifactKind),
-    required=True,
-)
+@option("--kind", "Artifact kind.", type=options.EnumChoice(supply_chain_pb2.ArtifactKind), required=True)
 @option(
     "--component NAME",
     "Component name, such as souverix-rempart. For host firmware, use the hardware model.",
@@ -196,17 +181,11 @@ def read_certificates(path: str) -> list[bytes]:
     "version",
     required=True,
 )
-@option(
-    "--digest DIGEST",
-    "Payload digest (sha256:HEX), for registering the artifact without uploading its payload.",
-)
-@option(
-    "--payload FILE", "Payload file to upload. Data that the controller already has is skipped."
-)
+@option("--digest DIGEST", "Payload digest (sha256:HEX), for registering the artifact without uploading its payload.")
+@option("--payload FILE", "Payload file to upload. Data that the controller already has is skipped.")
 @option(
     "--platform ARCH[/MODEL]=FILE",
-    "Payload for one architecture, such as amd64 or arm64, optionally limited to one hardware model. "
-    "Repeatable.",
+    "Payload for one architecture, such as amd64 or arm64, optionally limited to one hardware model. Repeatable.",
     "platform_files",
     multiple=True,
 )
@@ -229,15 +208,10 @@ def read_certificates(path: str) -> list[bytes]:
     "signature",
     type=read_file,
 )
-@option(
-    "--certificates FILE",
-    "PEM certificates for --payload-signature, in any order.",
-    type=read_certificates,
-)
+@option("--certificates FILE", "PEM certificates for --payload-signature, in any order.", type=read_certificates)
 @option(
     "--expect-file PATH=FILE",
-    "Declare that this version installs FILE at PATH, so that attestation accepts the new "
-    "measurement. Repeatable.",
+    "Declare that this version installs FILE at PATH, so that attestation accepts the new measurement. Repeatable.",
     "expected_files",
     multiple=True,
 )
@@ -248,8 +222,7 @@ def read_certificates(path: str) -> list[bytes]:
 )
 @option(
     "--expect-register REGISTER=DIGEST",
-    "Expected value of another measurement register, such as kernel, once this version is installed. "
-    "Repeatable.",
+    "Expected value of another measurement register, such as kernel, once this version is installed. Repeatable.",
     "expected_registers",
     multiple=True,
 )
@@ -262,8 +235,7 @@ def read_certificates(path: str) -> list[bytes]:
 )
 @option(
     "--expect-boot-loader FILE",
-    "An EFI binary that runs before the kernel, such as shim or GRUB, given as a file or as "
-    "sha256:HEX. Repeatable.",
+    "An EFI binary that runs before the kernel, such as shim or GRUB, given as a file or as sha256:HEX. Repeatable.",
     "boot_loaders",
     multiple=True,
 )
@@ -323,9 +295,7 @@ def create_artifact(
         spec.measurements.CopyFrom(measurements)
     if sbom_file:
         spec.sbom.CopyFrom(upload_sbom(session, read_sbom_file(sbom_file), domain))
-    contents = (
-        [(payload, spec)] if payload else [_add_platform(spec, text) for text in platform_files]
-    )
+    contents = [(payload, spec)] if payload else [_add_platform(spec, text) for text in platform_files]
     spec.has_templates = {_has_templates(file) for file, _ in contents} == {True}
     for file, content in contents:
         if no_upload or option_values["validate_only"]:
@@ -335,16 +305,11 @@ def create_artifact(
             session.output.note(f"uploaded {file} for {domain} and its subdomains")
     if platform_files:
         platform_index = platform_list(
-            (
-                platform_name(entry.platform.architecture, entry.platform.hardware_model),
-                entry.digest,
-            )
+            (platform_name(entry.platform.architecture, entry.platform.hardware_model), entry.digest)
             for entry in spec.platforms
         )
         spec.digest = sha256_digest(platform_index.encode())
-    present_verdict(
-        session, send(session, request, option_values), f"artifact {domain}/{artifact_id} created"
-    )
+    present_verdict(session, send(session, request, option_values), f"artifact {domain}/{artifact_id} created")
 
 
 def _has_templates(path: str) -> bool:
@@ -358,8 +323,7 @@ def _add_platform(spec: artifact_pb2.ArtifactSpec, text: str) -> tuple[str, Any]
     architecture, _, model = name.partition("/")
     if not (architecture and file):
         raise BadInput(
-            f"invalid --platform {text!r}: expected ARCH[/MODEL]=FILE",
-            "use a value such as arm64=gateway-arm64.tar",
+            f"invalid --platform {text!r}: expected ARCH[/MODEL]=FILE", "use a value such as arm64=gateway-arm64.tar"
         )
     platform = {"architecture": oci_architecture(architecture), "hardware_model": model}
     return file, spec.platforms.add(platform=platform)
@@ -470,27 +434,19 @@ def write_summary(session: Session, name: str, path: str) -> None:
 
 def upload_sbom(session: Session, document: bytes, domain: str) -> observation_pb2.BlobRef:
     """Uploads an SBOM to the controller, which validates it. Raises ApiError."""
-    reply = session.connection.call(
-        partial(_iter_upload_requests, artifact_pb2.UploadSbomRequest, document, domain)
-    )
+    reply = session.connection.call(partial(_iter_upload_requests, artifact_pb2.UploadSbomRequest, document, domain))
     return reply.sbom
 
 
 def prepare_envelope(
-    session: Session,
-    document: bytes,
-    domain: str,
-    existing_envelopes: Iterable[artifact_pb2.SignedEnvelope] = (),
+    session: Session, document: bytes, domain: str, existing_envelopes: Iterable[artifact_pb2.SignedEnvelope] = ()
 ) -> artifact_pb2.SignedEnvelope:
     """Wraps `document` in a `SignedEnvelope`. Raises ApiError.
 
     The document is stored inline if the combined size of the document and `existing_envelopes` is within the limit.
     Otherwise the document is uploaded to `domain` as a blob.
     """
-    if (
-        len(document) + sum(envelope.ByteSize() for envelope in existing_envelopes)
-        <= MAX_ENVELOPE_BYTES
-    ):
+    if len(document) + sum(envelope.ByteSize() for envelope in existing_envelopes) <= MAX_ENVELOPE_BYTES:
         return artifact_pb2.SignedEnvelope(document=document)
     return artifact_pb2.SignedEnvelope(blob=_upload_envelope(session, document, domain))
 
@@ -502,9 +458,7 @@ def _upload_envelope(session: Session, document: bytes, domain: str) -> observat
     return reply.blob
 
 
-def _iter_upload_requests(
-    request_type: Callable[..., _Request], document: bytes, domain: str
-) -> Iterator[_Request]:
+def _iter_upload_requests(request_type: Callable[..., _Request], document: bytes, domain: str) -> Iterator[_Request]:
     for offset in range(0, len(document), CHUNK_BYTES):
         yield request_type(data=document[offset : offset + CHUNK_BYTES], domain=domain)
 
@@ -555,9 +509,7 @@ POLICIES = Resource(
             "Reject newly declared releases that have a vulnerability above this severity. Active "
             "releases and rollbacks with `rollout undo` are not affected. `critical` disables the "
             "limit.",
-            type=click.Choice(
-                ("unimportant", "low", "medium", "high", "critical"), case_sensitive=False
-            ),
+            type=click.Choice(("unimportant", "low", "medium", "high", "critical"), case_sensitive=False),
         ),
         option(
             "--allow-unknown-severity",
@@ -617,15 +569,12 @@ def compute_expected_measurements(
                 f"{agent_dir} does not contain the agent's Python packages",
                 "specify the directory that contains `souverix`, such as site-packages",
             )
-        measurements.registers.add(
-            register=agent_measurement.name, value=f"sha256:{agent_measurement.value.hex()}"
-        )
+        measurements.registers.add(register=agent_measurement.name, value=f"sha256:{agent_measurement.value.hex()}")
     for text in registers:
         register, equals, value = text.partition("=")
         if not equals:
             raise BadInput(
-                f"invalid --expect-register {text!r}: expected REGISTER=DIGEST",
-                "use a value such as kernel=sha256:…",
+                f"invalid --expect-register {text!r}: expected REGISTER=DIGEST", "use a value such as kernel=sha256:…"
             )
         measurements.registers.add(register=register, value=value)
     return measurements
@@ -655,10 +604,7 @@ def measure_kernel(text: str) -> attestation_pb2.DeclaredKernel:
 
 def _read_efi_binary(path: str) -> tuple[bytes, str]:
     """Returns an EFI program's content and Authenticode digest. Raises BadInput."""
-    hint = (
-        "specify the file that the node boots, such as vmlinuz or grubx64.efi; decompress it first if it "
-        "is gzipped"
-    )
+    hint = "specify the file that the node boots, such as vmlinuz or grubx64.efi; decompress it first if it is gzipped"
     try:
         image = Path(path).read_bytes()
     except OSError as error:

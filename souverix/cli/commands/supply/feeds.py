@@ -48,12 +48,9 @@ def list_feeds(session: Session, **option_values: Any) -> None:
     souverixctl get feeds
     """
     empty_note = (
-        "no advisory feeds; import advisories on this controller or upstream with `souverixctl create "
-        "advisories FILE`"
+        "no advisory feeds; import advisories on this controller or upstream with `souverixctl create advisories FILE`"
     )
-    reply = listing.send_list(
-        session, advisory_feed_pb2.ListFeedsRequest(), option_values, FEED_COLUMNS, empty_note
-    )
+    reply = listing.send_list(session, advisory_feed_pb2.ListFeedsRequest(), option_values, FEED_COLUMNS, empty_note)
     for source, problem in sorted(reply.problems.items()):
         session.output.warn(f"{source}: {problem}")
 
@@ -61,9 +58,7 @@ def list_feeds(session: Session, **option_values: Any) -> None:
 @verbs.create.command("advisories", short_help="Import advisories in the OSV format.")
 @click.argument("path", metavar="FILE")
 @option(
-    "--complete",
-    "Treat the archive as complete even if it is much smaller than the previous archive.",
-    is_flag=True,
+    "--complete", "Treat the archive as complete even if it is much smaller than the previous archive.", is_flag=True
 )
 @options.metadata_reason_option
 def import_advisories(session: Session, path: str, complete: bool) -> None:
@@ -80,15 +75,11 @@ def import_advisories(session: Session, path: str, complete: bool) -> None:
     if path.startswith(("http://", "https://")):
         raise BadInput(
             "FILE cannot be a URL",
-            "download the file first, or add the URL to [[advisories.sources]] in the controller "
-            "configuration",
+            "download the file first, or add the URL to [[advisories.sources]] in the controller configuration",
         )
     with Path(path).open("rb") as file, session.output.progress() as progress:
         if not file.seekable():
-            raise BadInput(
-                f"cannot import from {path} because it is a pipe",
-                "save the data to a regular file first",
-            )
+            raise BadInput(f"cannot import from {path} because it is a pipe", "save the data to a regular file first")
         task = progress.add_task("importing", total=Path(path).stat().st_size)
 
         def iter_requests() -> Iterator[advisory_feed_pb2.ImportAdvisoriesRequest]:
@@ -103,9 +94,7 @@ def import_advisories(session: Session, path: str, complete: bool) -> None:
     present(session, reply, lambda: _show_import_result(session, reply))
 
 
-def _show_import_result(
-    session: Session, reply: advisory_feed_pb2.ImportAdvisoriesResponse
-) -> None:
+def _show_import_result(session: Session, reply: advisory_feed_pb2.ImportAdvisoriesResponse) -> None:
     output = session.output
     output.line(
         f"advisories: {reply.changed_count} new or changed, {reply.known_count} already up to date, "
@@ -114,9 +103,7 @@ def _show_import_result(
     if reply.feeds:
         show_table(session, FEED_COLUMNS, reply.feeds)
     if reply.skipped_count:
-        output.note(
-            f"advisories skipped because their ecosystem is unsupported: {reply.skipped_count}"
-        )
+        output.note(f"advisories skipped because their ecosystem is unsupported: {reply.skipped_count}")
     for record in reply.unreadable:
         output.warn(f"skipped {record.file}: {record.reason}")
     for ecosystem in reply.partial_ecosystems:

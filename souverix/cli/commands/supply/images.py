@@ -41,11 +41,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     "The artifact's domain. Nodes in this domain and its subdomains may run the image.",
     required=True,
 )
-@option(
-    "--id ID",
-    "Artifact ID. Default: derived from the component and version, such as gateway-2-0.",
-    "artifact_id",
-)
+@option("--id ID", "Artifact ID. Default: derived from the component and version, such as gateway-2-0.", "artifact_id")
 @option("--component NAME", "Component name. Default: the last part of the image name.")
 @option("--component-version VERSION", "Component version. Default: the image tag.", "version")
 @option(
@@ -54,17 +50,9 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     "platforms",
     multiple=True,
 )
-@option(
-    "--auth-file FILE",
-    "Registry credentials file. Default: the podman and Docker credentials.",
-    type=_FILE,
-)
-@option(
-    "--registry-ca FILE", "The registry's CA certificate, in PEM format.", "ca_file", type=_FILE
-)
-@option(
-    "--plain-http", "Connect to the registry without TLS. Not needed for a registry on localhost."
-)
+@option("--auth-file FILE", "Registry credentials file. Default: the podman and Docker credentials.", type=_FILE)
+@option("--registry-ca FILE", "The registry's CA certificate, in PEM format.", "ca_file", type=_FILE)
+@option("--plain-http", "Connect to the registry without TLS. Not needed for a registry on localhost.")
 @options.write_options
 def create_image(
     session: Session,
@@ -96,9 +84,7 @@ def create_image(
             if reference.startswith(layout.PREFIX):
                 source: Source = layout.Layout(reference)
             else:
-                source = Repository(
-                    reference, plain_http=plain_http, ca_file=ca_file, auth_file=auth_file
-                )
+                source = Repository(reference, plain_http=plain_http, ca_file=ca_file, auth_file=auth_file)
                 connections.callback(source.client.close)
             _ImageImporter(session, source, list(dict.fromkeys(architectures)), option_values).run()
     except oci.InvalidImage as error:
@@ -115,17 +101,9 @@ class _ImageImporter:
     """Imports one image. The artifact is written last, so that it never references missing content."""
 
     def __init__(
-        self,
-        session: Session,
-        source: Source,
-        architectures: Sequence[str],
-        option_values: dict[str, Any],
+        self, session: Session, source: Source, architectures: Sequence[str], option_values: dict[str, Any]
     ) -> None:
-        self._session, self._option_values, self._domain = (
-            session,
-            option_values,
-            option_values["domain"],
-        )
+        self._session, self._option_values, self._domain = (session, option_values, option_values["domain"])
         self._reader = ImageReader(source)
         self._images = self._reader.images(architectures)
         if not option_values["version"] and source.tag in ("", "latest"):
@@ -141,9 +119,7 @@ class _ImageImporter:
             payload_uri=source.uri(self._reader.digest),
             platforms=map(_build_platform_content, self._images),
         )
-        self._id = option_values["artifact_id"] or compute_default_artifact_id(
-            self._spec.component, self._spec.version
-        )
+        self._id = option_values["artifact_id"] or compute_default_artifact_id(self._spec.component, self._spec.version)
         self._name = f"{self._domain}/{self._id}"
         self._existing = self._fetch_existing_artifact()
 
@@ -153,9 +129,7 @@ class _ImageImporter:
         self._session.output.note(f"resolved image {self._spec.digest} for {architectures}")
         existing = self._existing
         if existing is not None:
-            existing_architectures = {
-                content.platform.architecture for content in existing.spec.platforms
-            }
+            existing_architectures = {content.platform.architecture for content in existing.spec.platforms}
             self._spec.CopyFrom(existing.spec)
             self._spec.platforms.extend(
                 _build_platform_content(image)
@@ -184,9 +158,7 @@ class _ImageImporter:
 
     def _fetch_existing_artifact(self) -> artifact_pb2.Artifact | None:
         """Returns the artifact from a previous import, if any. Raises BadInput if it is for a different release."""
-        request = artifact_pb2.GetArtifactRequest(
-            name=f"domains/{self._domain}/artifacts/{self._id}"
-        )
+        request = artifact_pb2.GetArtifactRequest(name=f"domains/{self._domain}/artifacts/{self._id}")
         try:
             artifact = self._session.connection.call(request).artifact
         except ApiError as error:
@@ -194,10 +166,7 @@ class _ImageImporter:
                 raise
             return None
         existing_spec, new_spec = artifact.spec, self._spec
-        if (existing_spec.component, existing_spec.version) != (
-            new_spec.component,
-            new_spec.version,
-        ):
+        if (existing_spec.component, existing_spec.version) != (new_spec.component, new_spec.version):
             raise BadInput(
                 f"artifact {self._name} already exists for {existing_spec.component} {existing_spec.version}",
                 "choose a different --id",
@@ -216,13 +185,10 @@ class _ImageImporter:
         spec, warn = self._spec, self._session.output.warn
         targets: dict[str, artifact_pb2.ArtifactSpec | release_pb2.PlatformContent]
         targets = {content.digest: content for content in spec.platforms} | {spec.digest: spec}
-        evidence_by_digest = {
-            digest: collect_evidence(self._reader, digest, warn) for digest in targets
-        }
+        evidence_by_digest = {digest: collect_evidence(self._reader, digest, warn) for digest in targets}
         # Add signatures first so that they are stored inline, because nodes receive signatures through the event log.
         for signed_document in sorted(
-            evidence_by_digest[spec.digest].signatures,
-            key=lambda signature: len(signature.document),
+            evidence_by_digest[spec.digest].signatures, key=lambda signature: len(signature.document)
         ):
             self._add_envelope(signed_document)
         if not evidence_by_digest[spec.digest].signatures:
@@ -237,19 +203,12 @@ class _ImageImporter:
         envelopes = self._spec.envelopes
         if any(existing.document == signed_document.document for existing in envelopes):
             return
-        envelope = prepare_envelope(
-            self._session, signed_document.document, self._domain, envelopes
-        )
+        envelope = prepare_envelope(self._session, signed_document.document, self._domain, envelopes)
         envelope.certificates.extend(signed_document.certificates)
-        if all(
-            existing.blob.digest != oci.compute_digest(signed_document.document)
-            for existing in envelopes
-        ):
+        if all(existing.blob.digest != oci.compute_digest(signed_document.document) for existing in envelopes):
             envelopes.append(envelope)
 
-    def _add_sbom(
-        self, target: artifact_pb2.ArtifactSpec | release_pb2.PlatformContent, sboms: Sequence[Sbom]
-    ) -> None:
+    def _add_sbom(self, target: artifact_pb2.ArtifactSpec | release_pb2.PlatformContent, sboms: Sequence[Sbom]) -> None:
         """Attaches the first acceptable SBOM, unless `target` already has an SBOM.
 
         Only one SBOM is allowed, because attestations for different SBOMs would conflict.
@@ -267,9 +226,7 @@ class _ImageImporter:
             except ApiError as error:
                 if error.metadata.get("field") != "data":
                     raise
-                self._session.output.warn(
-                    f"skipped an SBOM for {target.digest[:19]}: {error.message}"
-                )
+                self._session.output.warn(f"skipped an SBOM for {target.digest[:19]}: {error.message}")
                 continue
             if sbom.attestation:
                 self._add_envelope(sbom.attestation)
@@ -283,15 +240,11 @@ class _ImageImporter:
             return True
         warn, description = self._session.output.warn, f"an SBOM for {digest[:19]}"
         if not self._has_signers:
-            warn(
-                f"accepted {description} without verification: domain {self._domain} has no trusted signers"
-            )
+            warn(f"accepted {description} without verification: domain {self._domain} has no trusted signers")
             return True
         if sbom.attestation and self._is_trusted(sbom.attestation):
             return True
-        warn(
-            f"skipped {description}: it is not attested by a signer that domain {self._domain} trusts"
-        )
+        warn(f"skipped {description}: it is not attested by a signer that domain {self._domain} trusts")
         return False
 
     @cached_property
@@ -304,9 +257,7 @@ class _ImageImporter:
         trial_spec = artifact_pb2.ArtifactSpec()
         trial_spec.CopyFrom(self._spec)
         del trial_spec.envelopes[:]
-        trial_spec.envelopes.append(
-            prepare_envelope(self._session, signed_document.document, self._domain)
-        )
+        trial_spec.envelopes.append(prepare_envelope(self._session, signed_document.document, self._domain))
         trial_spec.envelopes[0].certificates.extend(signed_document.certificates)
         findings = self._send(trial_spec, validate_only=True).artifact.verdict.findings
         return any(finding.signer for finding in findings if finding.evidence == "envelopes[0]")
@@ -321,17 +272,13 @@ class _ImageImporter:
             if not (is_dry_run and blob in image.layers)
         }.values()
         missing_blobs = [
-            blob
-            for blob in blobs
-            if not try_reuse_payload(session, blob.digest, blob.size_bytes, self._domain)
+            blob for blob in blobs if not try_reuse_payload(session, blob.digest, blob.size_bytes, self._domain)
         ]
         with tempfile.TemporaryDirectory(prefix="souverixctl-") as directory:
             path = Path(directory) / "blob"
             for blob_number, blob in enumerate(missing_blobs, 1):
                 with session.output.progress() as progress:
-                    task = progress.add_task(
-                        f"reading {blob_number} of {len(missing_blobs)}", total=blob.size_bytes
-                    )
+                    task = progress.add_task(f"reading {blob_number} of {len(missing_blobs)}", total=blob.size_bytes)
                     self._reader.save(blob, path, partial(progress.advance, task))
                 upload_file(session, str(path), self._domain)
         size_bytes = sum(blob.size_bytes for blob in missing_blobs)
@@ -346,17 +293,12 @@ def _build_platform_content(image: oci.Image) -> release_pb2.PlatformContent:
         platform=release_pb2.Platform(architecture=image.architecture),
         digest=image.manifest.digest,
         image_id=image.id,
-        payloads=[
-            release_pb2.PayloadRef(digest=blob.digest, size_bytes=blob.size_bytes)
-            for blob in image.blobs
-        ],
+        payloads=[release_pb2.PayloadRef(digest=blob.digest, size_bytes=blob.size_bytes) for blob in image.blobs],
     )
 
 
 def _format_unsigned_warning(evidence_by_digest: dict[str, Evidence]) -> str:
-    signed_digests = [
-        digest for digest, evidence in evidence_by_digest.items() if evidence.signatures
-    ]
+    signed_digests = [digest for digest, evidence in evidence_by_digest.items() if evidence.signatures]
     if signed_digests:
         return (
             "the platform manifests are signed, but the image index is not; sign the index, or import "

@@ -16,15 +16,7 @@ from souverix.cli.commands.supply.artifacts import UNVERIFIED_NODE_COLUMNS
 from souverix.cli.commands.supply.vulnerabilities import print_findings, suppressed_option
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
-from souverix.cli.results import (
-    Columns,
-    age,
-    build_field_columns,
-    enum_cell,
-    present,
-    print_data_age,
-    show_table,
-)
+from souverix.cli.results import Columns, age, build_field_columns, enum_cell, present, print_data_age, show_table
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import count_unknown_nodes, is_vulnerability_id
@@ -46,15 +38,9 @@ def _find_exposure_sources(node: artifact_pb2.NodeExposure) -> list[artifact_pb2
 
 def _format_packages(node: artifact_pb2.NodeExposure) -> str:
     """Formats the first few matching packages. A single source package can produce many matches."""
-    purls = list(
-        dict.fromkeys(
-            purl for component in _find_exposure_sources(node) for purl in component.purls
-        )
-    )
+    purls = list(dict.fromkeys(purl for component in _find_exposure_sources(node) for purl in component.purls))
     omitted_count = len(purls) - MAX_PURLS_SHOWN
-    return ", ".join(purls[:MAX_PURLS_SHOWN]) + (
-        f" and {omitted_count} more" if omitted_count > 0 else ""
-    )
+    return ", ".join(purls[:MAX_PURLS_SHOWN]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
 
 
 AFFECTED_NODE_COLUMNS: Columns = {
@@ -86,9 +72,7 @@ PACKAGE_CHANGE_COLUMNS = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER
 @option("--unknown", "Also list nodes whose exposure is unknown.", "include_unknown")
 @suppressed_option
 @projections.node_options()
-@projections.window_options(
-    no_history_hint="use `souverixctl get sboms NODE` to see a node's earlier SBOMs"
-)
+@projections.window_options(no_history_hint="use `souverixctl get sboms NODE` to see a node's earlier SBOMs")
 @listing.options(artifact_pb2.FindAffectedNodesRequest, has_node_filter=True)
 def get_affected_nodes(session: Session, **option_values: Any) -> None:
     """List nodes that have a package or vulnerability, either on the host or in a running release.
@@ -116,13 +100,7 @@ def get_affected_nodes(session: Session, **option_values: Any) -> None:
     if option_values["include_suppressed"]:
         raise BadInput("--suppressed applies only to vulnerabilities, not to packages")
     request = artifact_pb2.FindAffectedNodesRequest()
-    reply = send_list(
-        session,
-        request,
-        option_values,
-        AFFECTED_NODE_COLUMNS,
-        "no nodes are known to have this package",
-    )
+    reply = send_list(session, request, option_values, AFFECTED_NODE_COLUMNS, "no nodes are known to have this package")
     if session.output.is_table:
         _print_counts(session, reply.counts, option_values)
         if reply.HasField("oldest_sbom_time"):
@@ -142,18 +120,14 @@ def _list_vulnerable_nodes(session: Session, option_values: Mapping[str, Any]) -
             "remove RANGE, or use a package URL if you meant a package with this name",
         )
     request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=option_values["purl"])
-    reply = send_list(
-        session, request, option_values, AFFECTED_NODE_COLUMNS, "no nodes are known to be affected"
-    )
+    reply = send_list(session, request, option_values, AFFECTED_NODE_COLUMNS, "no nodes are known to be affected")
     if session.output.is_table:
         _print_counts(session, reply.counts, option_values)
         print_findings(session, reply)
     print_data_age(session, reply)
 
 
-def _print_counts(
-    session: Session, counts: artifact_pb2.ExposureCounts, option_values: Mapping[str, Any]
-) -> None:
+def _print_counts(session: Session, counts: artifact_pb2.ExposureCounts, option_values: Mapping[str, Any]) -> None:
     """Prints the exposure totals, with unknown nodes broken down by cause."""
     unknown_counts = {
         "without an SBOM": counts.unknown_no_sbom,
@@ -179,9 +153,7 @@ def _print_counts(
 
 @verbs.get.command("sboms")
 @options.node_argument
-@option(
-    "--compare-with DIGEST", "Compare the latest SBOM with this SBOM. Default: the previous SBOM."
-)
+@option("--compare-with DIGEST", "Compare the latest SBOM with this SBOM. Default: the previous SBOM.")
 @option("--component NAME", "Compare this component's SBOMs instead of the host's.")
 @listing.options()
 def get_sboms(session: Session, name: str, **option_values: Any) -> None:
@@ -199,20 +171,14 @@ def get_sboms(session: Session, name: str, **option_values: Any) -> None:
 
     def show() -> None:
         versions = [*reply.versions, *reply.releases]
-        show_table(
-            session, SBOM_COLUMNS, versions, "no SBOMs have been processed for this node yet"
-        )
+        show_table(session, SBOM_COLUMNS, versions, "no SBOMs have been processed for this node yet")
         if reply.compared:
             show_table(session, PACKAGE_CHANGE_COLUMNS, reply.changes, "no package changes")
         elif sum(version.component == component for version in versions) > 1:
-            session.output.note(
-                "the two SBOMs cannot be compared: the controller no longer has one of them"
-            )
+            session.output.note("the two SBOMs cannot be compared: the controller no longer has one of them")
         if reply.unknown_components:
             unknown = ", ".join(reply.unknown_components)
-            session.output.note(
-                f"no SBOM is available for the running version of these components: {unknown}"
-            )
+            session.output.note(f"no SBOM is available for the running version of these components: {unknown}")
 
     present(session, reply, show)
 
@@ -229,9 +195,7 @@ def list_unverified(session: Session, **option_values: Any) -> None:
     souverixctl get unverified-nodes --domain region-a
     """
     request = artifact_pb2.ListUnverifiedNodesRequest()
-    reply = send_list(
-        session, request, option_values, UNVERIFIED_NODE_COLUMNS, "no unverified nodes found"
-    )
+    reply = send_list(session, request, option_values, UNVERIFIED_NODE_COLUMNS, "no unverified nodes found")
     if session.output.is_table:
         session.output.line(
             f"{reply.unverified_count} of {format_count(reply.node_count, 'node')} with unverified software,"

@@ -16,11 +16,7 @@ import click
 from rich.progress import Progress
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.fleet.blobs import (
-    MAX_STALLED_ATTEMPTS,
-    download_and_verify,
-    download_to_path,
-)
+from souverix.cli.commands.fleet.blobs import MAX_STALLED_ATTEMPTS, download_and_verify, download_to_path
 from souverix.cli.results import build_field_columns, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -82,18 +78,14 @@ def read_release_files(file: IO[bytes], name: str) -> ReleaseFiles:
         release = read_archive(file) or ReleaseFiles()
         check(release.templates)
     except ValueError as error:
-        raise BadInput(
-            f"{name}: {error}", "fix the error and rebuild the release archive"
-        ) from error
+        raise BadInput(f"{name}: {error}", "fix the error and rebuild the release archive") from error
     return release
 
 
 def download_payload(session: Session, digest: str, file: IO[bytes]) -> None:
     """Downloads a payload, and verifies it. Raises IntegrityError and ApiError."""
     request = payload_pb2.DownloadPayloadRequest(digest=digest)
-    download_and_verify(
-        session, request, file, MAX_PAYLOAD_BYTES, partial(_stream_payload, session)
-    )
+    download_and_verify(session, request, file, MAX_PAYLOAD_BYTES, partial(_stream_payload, session))
 
 
 def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
@@ -110,9 +102,7 @@ def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: st
     """
     if _fetch_stored_bytes(session, digest) != size_bytes:
         return False
-    request = payload_pb2.UploadPayloadRequest(
-        digest=digest, size_bytes=size_bytes, offset=size_bytes, domain=domain
-    )
+    request = payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=size_bytes, offset=size_bytes, domain=domain)
     try:
         session.connection.call(lambda: iter([request]))
     except ApiError as error:
@@ -125,9 +115,7 @@ def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: st
 def _fetch_stored_bytes(session: Session, digest: str) -> int:
     """Returns how many bytes of a payload the controller has stored. Raises `ApiError`."""
     try:
-        return session.connection.call(
-            payload_pb2.GetPayloadRequest(digest=digest)
-        ).payload.stored_bytes
+        return session.connection.call(payload_pb2.GetPayloadRequest(digest=digest)).payload.stored_bytes
     except ApiError as error:
         if error.code is not StatusCode.PERMISSION_DENIED:
             raise
@@ -149,9 +137,7 @@ def _upload_with_retries(
             stalled_attempts, last_stored_bytes, last_progress_s = 0, stored_bytes, time.monotonic()
 
         def iter_requests(offset: int = stored_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
-            yield payload_pb2.UploadPayloadRequest(
-                digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
-            )
+            yield payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=size_bytes, offset=offset, domain=domain)
             for position, data in upload.iter_chunks(offset):
                 yield payload_pb2.UploadPayloadRequest(data=data)
                 progress.update(task, completed=position)
@@ -161,18 +147,12 @@ def _upload_with_retries(
         except ApiError as error:
             stalled_attempts += 1
             is_retryable = error.is_retryable_elsewhere or error.reason in _RESUMABLE_REASONS
-            is_in_retry_window = (
-                stored_bytes > 0 and time.monotonic() < last_progress_s + RETRY_WINDOW_S
-            )
-            if not is_retryable or (
-                stalled_attempts > MAX_STALLED_ATTEMPTS and not is_in_retry_window
-            ):
+            is_in_retry_window = stored_bytes > 0 and time.monotonic() < last_progress_s + RETRY_WINDOW_S
+            if not is_retryable or (stalled_attempts > MAX_STALLED_ATTEMPTS and not is_in_retry_window):
                 raise
         else:
             for replica, reason in sorted(reply.pending_replicas.items()):
-                session.output.warn(
-                    f"replica {replica} may not have received the payload yet: {reason}"
-                )
+                session.output.warn(f"replica {replica} may not have received the payload yet: {reason}")
             return reply.payload
 
 
@@ -235,9 +215,7 @@ def _stream_payload(session: Session, request: payload_pb2.DownloadPayloadReques
 
     try:
         for chunk in client.stream(iter_grants):
-            if window.record_progress(
-                chunk.offset + len(chunk.data), chunk.size_bytes, time.monotonic()
-            ):
+            if window.record_progress(chunk.offset + len(chunk.data), chunk.size_bytes, time.monotonic()):
                 queues[-1].put(window.grant())
             yield chunk
     finally:

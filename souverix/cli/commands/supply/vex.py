@@ -28,19 +28,11 @@ def _format_problems(document: vex_pb2.VexDocument) -> str:
         "whose product has no package URL, digest or known CPE": document.unidentified_count,
         "dated in the future": document.postdated_count,
     }
-    problems = [
-        f"ignored {format_count(count, 'statement')} {cause}"
-        for cause, count in counts.items()
-        if count
-    ]
+    problems = [f"ignored {format_count(count, 'statement')} {cause}" for cause, count in counts.items() if count]
     if not document.HasField("matches_findings"):
-        problems.append(
-            "no matching finding so far; feeds or SBOMs are missing or still being processed"
-        )
+        problems.append("no matching finding so far; feeds or SBOMs are missing or still being processed")
     elif not document.matches_findings:
-        problems.append(
-            "no statement matches a finding; compare the document's products with the SBOMs"
-        )
+        problems.append("no statement matches a finding; compare the document's products with the SBOMs")
     return "; ".join(problems)
 
 
@@ -76,13 +68,9 @@ VEX_DOCUMENTS = Resource(
     },
     warning=lambda document, option_values: _format_problems(document),
 )
-VEX_DOCUMENTS.add_get(
-    "The PROBLEM column explains why a document or some of its statements are ignored."
-)
+VEX_DOCUMENTS.add_get("The PROBLEM column explains why a document or some of its statements are ignored.")
 VEX_DOCUMENTS.add_describe()
-VEX_DOCUMENTS.add_delete(
-    "After deletion, any statements that this document superseded take effect again."
-)
+VEX_DOCUMENTS.add_delete("After deletion, any statements that this document superseded take effect again.")
 
 
 @verbs.create.command("vex-document")
@@ -120,9 +108,7 @@ def create_vex_document(
         certificates=certificates,
     )
     request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=document_id, spec=spec)
-    VEX_DOCUMENTS.present_write(
-        session, send(session, request, option_values), name, "created", option_values
-    )
+    VEX_DOCUMENTS.present_write(session, send(session, request, option_values), name, "created", option_values)
 
 
 EXEMPTIONS = Resource(
@@ -151,15 +137,11 @@ EXEMPTIONS = Resource(
         ),
         option("--component NAME", "Limit the exemption to this component's releases."),
         option("--hosts-only", "Limit the exemption to host packages.", default=None),
-        option(
-            "--purl PURL", "Limit the exemption to this package, such as pkg:deb/debian/libssl3."
-        ),
+        option("--purl PURL", "Limit the exemption to this package, such as pkg:deb/debian/libssl3."),
     ),
     warning=lambda exemption, option_values: _format_unknown_id_warning(exemption),
 )
-EXEMPTIONS.add_get(
-    "An exemption suppresses a vulnerability in a domain and its subdomains until it expires."
-)
+EXEMPTIONS.add_get("An exemption suppresses a vulnerability in a domain and its subdomains until it expires.")
 EXEMPTIONS.add_describe()
 EXEMPTIONS.add_create("--vulnerability CVE-2021-44228 --reason 'lookups disabled' --duration 30d")
 EXEMPTIONS.add_set("--duration 14d --reason 'fix is being tested'")

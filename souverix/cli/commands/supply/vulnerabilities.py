@@ -7,14 +7,7 @@ from typing import Any
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.results import (
-    Columns,
-    age,
-    build_field_columns,
-    format_due_time,
-    print_data_age,
-    show_table,
-)
+from souverix.cli.results import Columns, age, build_field_columns, format_due_time, print_data_age, show_table
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import (
@@ -33,9 +26,7 @@ from souverix.settings.options import option
 from souverix.v1 import advisory_feed_pb2, supply_chain_pb2, vulnerability_pb2
 
 suppressed_option = option(
-    "--suppressed",
-    "Include findings suppressed by a VEX document or an exemption.",
-    "include_suppressed",
+    "--suppressed", "Include findings suppressed by a VEX document or an exemption.", "include_suppressed"
 )
 
 
@@ -87,17 +78,11 @@ FINDING_COLUMNS: Columns = {
 @option("--node NODE", "Check only this node's host and components.")
 @option("--artifact DOMAIN/ID", "Check this release, even if no node runs it.")
 @options.scope_options
-@option(
-    "--severity",
-    "Filter by severity.",
-    type=options.EnumChoice(supply_chain_pb2.VulnerabilitySeverity),
-)
+@option("--severity", "Filter by severity.", type=options.EnumChoice(supply_chain_pb2.VulnerabilitySeverity))
 @suppressed_option
 @projections.node_options()
 @listing.options(vulnerability_pb2.ListVulnerabilitiesRequest, limit=100, has_node_filter=True)
-def get_vulnerabilities(
-    session: Session, node: str | None, artifact: str | None, **option_values: Any
-) -> None:
+def get_vulnerabilities(session: Session, node: str | None, artifact: str | None, **option_values: Any) -> None:
     """List the vulnerabilities in nodes or a release, most severe first.
 
     SBOMs are matched against the controller's advisory feeds. An empty list does not guarantee that there are no
@@ -111,18 +96,14 @@ def get_vulnerabilities(
     """
     selects_nodes = any(map(option_values.get, ("domain", "node_filter")))
     if (node is not None) + (artifact is not None) + selects_nodes > 1:
-        raise BadInput(
-            "--node and --artifact cannot be combined with each other, or with a domain or node filter"
-        )
+        raise BadInput("--node and --artifact cannot be combined with each other, or with a domain or node filter")
     request: Any = vulnerability_pb2.ListVulnerabilitiesRequest()
     if node is not None:
         request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node=node.removeprefix("nodes/"))
     elif artifact is not None:
         name = options.full_name("domains/*/artifacts/*", artifact)
         request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name=name)
-    reply = listing.send_list(
-        session, request, option_values, VULNERABILITY_COLUMNS, "no known vulnerabilities"
-    )
+    reply = listing.send_list(session, request, option_values, VULNERABILITY_COLUMNS, "no known vulnerabilities")
     if session.output.is_table:
         counts = [f"{count} {COUNTS[field.name]}" for field, count in reply.counts.ListFields()]
         if counts:
@@ -133,9 +114,7 @@ def get_vulnerabilities(
             nodes = f" for {gap.nodes} of {format_count(reply.coverage.nodes, 'node')}"
             session.output.line(f"unknown{nodes if gap.nodes else ''}: {gap.reason}")
         if reply.counts.suppressed and not option_values["include_suppressed"]:
-            session.output.note(
-                "use --suppressed to list the suppressed vulnerabilities and the reasons"
-            )
+            session.output.note("use --suppressed to list the suppressed vulnerabilities and the reasons")
         _print_feeds(session, reply.coverage)
     print_data_age(session, reply)
 
@@ -147,19 +126,13 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
             f" {vulnerability.score:.1f}" if vulnerability.score else ""
         )
         session.output.line()
-        session.output.line(
-            f"{vulnerability.id}, severity {severity}: {vulnerability.summary or 'no summary'}"
-        )
+        session.output.line(f"{vulnerability.id}, severity {severity}: {vulnerability.summary or 'no summary'}")
         if vulnerability.findings:
             show_table(session, FINDING_COLUMNS, vulnerability.findings)
         if (omitted_count := vulnerability.finding_count - len(vulnerability.findings)) > 0:
-            session.output.note(
-                f"and {omitted_count} more; use --domain or --filter to narrow the results"
-            )
+            session.output.note(f"and {omitted_count} more; use --domain or --filter to narrow the results")
     if not reply.vulnerabilities:
-        session.output.line(
-            "this vulnerability ID is not in any feed on this controller, so exposure is unknown"
-        )
+        session.output.line("this vulnerability ID is not in any feed on this controller, so exposure is unknown")
     elif count_unknown_nodes(reply.counts):
         for gap in reply.coverage.gaps:
             session.output.line(f"unknown: {gap.reason}")
@@ -171,9 +144,7 @@ def _print_feeds(session: Session, coverage: vulnerability_pb2.AdvisoryCoverage)
     if not coverage.feeds:
         session.output.note("import an OSV archive with `souverixctl create advisories FILE`")
     if coverage.matching:
-        session.output.note(
-            "newer advisories or SBOMs are still being processed; retry shortly for up-to-date results"
-        )
+        session.output.note("newer advisories or SBOMs are still being processed; retry shortly for up-to-date results")
     if coverage.HasField("oldest_sbom_time"):
         session.output.note(f"the oldest SBOM is {age(coverage, 'oldest_sbom_time')} old")
 

@@ -49,18 +49,11 @@ BINDINGS = Resource(
         "REASON": "spec.reason",
         Wide("LABELS"): labels,
     },
-    filters=(
-        option(
-            "--member MEMBER", "Show only bindings that include this member, such as user:alice."
-        ),
-    ),
+    filters=(option("--member MEMBER", "Show only bindings that include this member, such as user:alice."),),
     spec_options=(
         option("--role", "Role to grant to the members.", type=ROLE_CHOICE),
         option(
-            "--member MEMBER",
-            "A user or group. Repeatable. Replaces the existing members.",
-            "members",
-            multiple=True,
+            "--member MEMBER", "A user or group. Repeatable. Replaces the existing members.", "members", multiple=True
         ),
         option("--reason TEXT", "Reason for granting the role."),
     ),
@@ -85,23 +78,15 @@ group = Verbs(
             "souverix.cli.commands.trust.joining:join",
             short_help="Exchange a join token for a user certificate and a context.",
         ),
-        DeferredCommand(
-            "login",
-            "souverix.console.verbs:login",
-            "Sign in to a shared console with your certificate.",
-        ),
+        DeferredCommand("login", "souverix.console.verbs:login", "Sign in to a shared console with your certificate."),
     ],
 )
 
 
 @verbs.create.command("role-binding")
-@click.argument(
-    "name", metavar="DOMAIN[/ID]", shell_complete=completion.name_completer("domains/*")
-)
+@click.argument("name", metavar="DOMAIN[/ID]", shell_complete=completion.name_completer("domains/*"))
 @option("--role", "Role to grant to the members.", type=ROLE_CHOICE, required=True)
-@option(
-    "--member MEMBER", "A user or a group. Repeatable.", "members", multiple=True, required=True
-)
+@option("--member MEMBER", "A user or a group. Repeatable.", "members", multiple=True, required=True)
 @option("--reason TEXT", "Reason for granting the role.")
 @options.write_options
 def create_binding(session: Session, name: str, **option_values: Any) -> None:
@@ -116,12 +101,8 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
     """
     if "/" not in name:
         content = "\0".join((option_values["role"], *sorted(option_values["members"]))).encode()
-        name += (
-            f"/{option_values['role']}-{hashlib.sha256(content).hexdigest()[:GENERATED_ID_DIGITS]}"
-        )
-    binding = access_pb2.RoleBinding(
-        name=options.full_name(BINDINGS.names, name, BINDINGS.list_command)
-    )
+        name += f"/{option_values['role']}-{hashlib.sha256(content).hexdigest()[:GENERATED_ID_DIGITS]}"
+    binding = access_pb2.RoleBinding(name=options.full_name(BINDINGS.names, name, BINDINGS.list_command))
     apply_options(binding.spec, option_values)
     reply = send(session, BINDINGS.build_create_request(binding), option_values)
     BINDINGS.present_write(session, reply, binding.name, "created", option_values)
@@ -165,9 +146,7 @@ def _describe_credential(reply: access_pb2.WhoAmIResponse) -> str:
     if reply.token_issuer:
         description = f"token issued by {reply.token_issuer}, accepted in domain {reply.issued_by}"
     has_expiry = reply.HasField("expire_time")
-    return f", {description}" + (
-        f", valid until {format_time(reply.expire_time)}" if has_expiry else ""
-    )
+    return f", {description}" + (f", valid until {format_time(reply.expire_time)}" if has_expiry else "")
 
 
 @group.command("renew")
@@ -188,9 +167,7 @@ def renew_certificate(session: Session) -> None:
         return
     credentials = renewer.renew()
     expiry = f"{credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
-    session.output.line(
-        f"the certificate for {credentials.identity.principal} is valid until {expiry}"
-    )
+    session.output.line(f"the certificate for {credentials.identity.principal} is valid until {expiry}")
 
 
 @group.command("can-i")

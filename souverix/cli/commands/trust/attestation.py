@@ -14,15 +14,7 @@ from souverix.cli.editing import add_edit
 from souverix.cli.output.times import duration_seconds, parse_duration
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import (
-    Columns,
-    age,
-    build_field_columns,
-    enum_cell,
-    present,
-    present_write,
-    show_table,
-)
+from souverix.cli.results import Columns, age, build_field_columns, enum_cell, present, present_write, show_table
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import enum_field_name
@@ -38,11 +30,7 @@ REGISTERS = (
     "os.release", "packages",
 )  # fmt: skip
 
-FINDING_COLUMNS = {
-    "REGISTER": "register",
-    "PROBLEM": "reason",
-    **build_field_columns("measured", "expected"),
-}
+FINDING_COLUMNS = {"REGISTER": "register", "PROBLEM": "reason", **build_field_columns("measured", "expected")}
 
 
 def _format_changes(update: attestation_pb2.PlannedUpdate) -> str:
@@ -52,9 +40,7 @@ def _format_changes(update: attestation_pb2.PlannedUpdate) -> str:
 
 
 UPDATE_COLUMNS: Columns = {
-    "UPDATE TO": lambda update: (
-        f"{update.component} {update.version or update.config_hash}".strip()
-    ),
+    "UPDATE TO": lambda update: f"{update.component} {update.version or update.config_hash}".strip(),
     **build_field_columns("artifact"),
     "SENT": "send_time",
     "ACCEPTED": "accept_time",
@@ -91,9 +77,7 @@ def attest(session: Session, name: str, wait: bool, **option_values: Any) -> Non
         timeout_s = duration_seconds(option_values["wait_timeout"])
         _wait_for_attestation(session, name, reply.trigger_time.ToNanoseconds(), timeout_s)
     else:
-        present_write(
-            session, reply, f"requested a new attestation from node {options.short_name(name)}"
-        )
+        present_write(session, reply, f"requested a new attestation from node {options.short_name(name)}")
 
 
 @verbs.set_.command("baseline")
@@ -115,17 +99,13 @@ def set_baseline(session: Session, name: str, digest: str | None, **option_value
     souverixctl set baseline a1-gw-1 --reason "release 2.1.3"
     """
     node_id = options.short_name(name)
-    measurements_digest = (
-        digest or _fetch_attestation(session, name).attestation.attestation.measurements_digest
-    )
+    measurements_digest = digest or _fetch_attestation(session, name).attestation.attestation.measurements_digest
     if not measurements_digest:
         raise BadInput(
             f"no attestation recorded for node {node_id}",
             f"request an attestation with `souverixctl create attestation {node_id} --wait`",
         )
-    request = attestation_pb2.AcceptMeasurementsRequest(
-        name=name, measurements_digest=measurements_digest
-    )
+    request = attestation_pb2.AcceptMeasurementsRequest(name=name, measurements_digest=measurements_digest)
     reply = send(session, request, option_values)
     present_write(session, reply, f"measurements {measurements_digest} of node {node_id} accepted")
 
@@ -149,8 +129,7 @@ add_edit(POLICIES)
 @POLICIES.argument
 @option(
     "--pin REGISTER",
-    "Pin this measurement register to the first value that each node reports (trust on first use). "
-    "Repeatable.",
+    "Pin this measurement register to the first value that each node reports (trust on first use). Repeatable.",
     "pinned_registers",
     multiple=True,
 )
@@ -160,21 +139,14 @@ add_edit(POLICIES)
     "allowed",
     multiple=True,
 )
-@option(
-    "--secure-boot",
-    "Require each node's TPM to prove that Secure Boot is enabled. Nodes without a TPM fail.",
-)
+@option("--secure-boot", "Require each node's TPM to prove that Secure Boot is enabled. Nodes without a TPM fail.")
 @option(
     "--released-kernel",
     "Require Secure Boot, and require the kernel and boot loaders to be declared by verified "
     "artifacts in this domain or its ancestors.",
 )
 @option("--interval DURATION", "How often nodes must attest, such as 1h.", type=parse_duration)
-@option(
-    "--max-age DURATION",
-    "How long a successful attestation remains valid, such as 3h.",
-    type=parse_duration,
-)
+@option("--max-age DURATION", "How long a successful attestation remains valid, such as 3h.", type=parse_duration)
 @option(
     "--on-failure",
     "Action to take when attestation fails. Default: attention.",
@@ -202,10 +174,7 @@ def set_policy(
     souverixctl set attestation-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
     souverixctl set attestation-policy region-a --secure-boot --released-kernel
     """
-    if (
-        bool(option_values["pinned_registers"] or allowed or secure_boot or released_kernel)
-        == empty_policy
-    ):
+    if bool(option_values["pinned_registers"] or allowed or secure_boot or released_kernel) == empty_policy:
         raise BadInput(
             "specify either at least one requirement or --empty-policy, but not both",
             "add requirements with --pin, --allow, --secure-boot or --released-kernel",
@@ -218,17 +187,11 @@ def set_policy(
     for text in allowed:
         register, equals, digest = text.partition("=")
         if not equals:
-            raise BadInput(
-                f"invalid --allow {text!r}: expected REGISTER=DIGEST",
-                "use a value such as kernel=sha256:…",
-            )
+            raise BadInput(f"invalid --allow {text!r}: expected REGISTER=DIGEST", "use a value such as kernel=sha256:…")
         rules.setdefault(register, []).append(digest)
     for register in (*option_values["pinned_registers"], *rules):
         if register not in REGISTERS:
-            raise BadInput(
-                f"unknown register {register!r}",
-                f"use one of: {', '.join(REGISTERS)}",
-            )
+            raise BadInput(f"unknown register {register!r}", f"use one of: {', '.join(REGISTERS)}")
     for register, digests in rules.items():
         request.policy.spec.rules.add(register=register, allowed=digests)
     for rule, is_set in (("tpm.secure-boot", secure_boot), ("tpm.kernel", released_kernel)):
@@ -261,8 +224,7 @@ def _wait_for_attestation(session: Session, name: str, requested_ns: int, timeou
     present(session, reply, lambda: _show_attestation(session, reply.attestation))
     if entry.reason == "EMPTY_POLICY":
         raise ClientError(
-            f"node {options.short_name(name)} is UNKNOWN: no attestation policy defines its expected "
-            "measurements",
+            f"node {options.short_name(name)} is UNKNOWN: no attestation policy defines its expected measurements",
             "define a policy with `souverixctl set attestation-policy`",
         )
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
@@ -328,19 +290,13 @@ def _show_attestation(session: Session, attestation: attestation_pb2.Attestation
             output.line(f"{finding.register}: {finding.message}")
     if register_findings := [finding for finding in entry.findings if not finding.message]:
         show_table(session, FINDING_COLUMNS, register_findings)
-        parts = [
-            [finding.register, part.name, part.digest]
-            for finding in entry.findings
-            for part in finding.parts
-        ]
+        parts = [[finding.register, part.name, part.digest] for finding in entry.findings for part in finding.parts]
         empty_note = "no detailed measurements are available for these registers"
         output.table(("REGISTER", "PART", "DIGEST"), parts, empty_note)
     if entry.measurements_digest:
         for line in _format_tpm_evidence(attestation):
             output.line(line)
-        output.line(
-            "Self-reported by the node's software (can be forged with root access to the node):"
-        )
+        output.line("Self-reported by the node's software (can be forged with root access to the node):")
     baseline_values = {pin.register: pin.value for pin in attestation.baseline.registers}
     registers: Columns = {
         "REGISTER": "register",

@@ -17,14 +17,7 @@ from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import MAX_REQUEST_BYTES, IssuingCa, verify_csr
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
 from souverix.trust.errors import FilesUnusable
-from souverix.trust.files import (
-    CA_FILE,
-    CA_KEY_FILE,
-    IDENTITY_FILE,
-    ROOTS_FILE,
-    is_ca_key_encrypted,
-    read_ca,
-)
+from souverix.trust.files import CA_FILE, CA_KEY_FILE, IDENTITY_FILE, ROOTS_FILE, is_ca_key_encrypted, read_ca
 
 #: The certificate chain file, written instead of identity.pem when the private key is on another machine.
 CHAIN_FILE = "chain.pem"

@@ -60,14 +60,11 @@ def format_renewal_warning(revocation: revocation_pb2.Revocation) -> str:
     )
 
 
-@click.command(
-    "revoke", cls=Verb, short_help="Revoke one certificate, or all certificates for an identity."
-)
+@click.command("revoke", cls=Verb, short_help="Revoke one certificate, or all certificates for an identity.")
 @click.argument("identity__principal", metavar="[KIND:NAME]", required=False)
 @option(
     "--domain DOMAIN",
-    "Domain whose CA issued the certificate. Default: taken from --certificate, or else the "
-    "controller's domain.",
+    "Domain whose CA issued the certificate. Default: taken from --certificate, or else the controller's domain.",
 )
 @option(
     "--certificate FILE",
@@ -93,9 +90,7 @@ def format_renewal_warning(revocation: revocation_pb2.Revocation) -> str:
 )
 @option("--reason TEXT", "Reason for the revocation.", required=True)
 @options.change_options
-def revoke(
-    session: Session, certificates: tuple[x509.Certificate, ...] | None, **option_values: Any
-) -> None:
+def revoke(session: Session, certificates: tuple[x509.Certificate, ...] | None, **option_values: Any) -> None:
     """Revoke one certificate, or all existing certificates for an identity. This cannot be undone.
 
     Once a controller receives the revocation, it rejects new requests and closes open streams that use the certificate.
@@ -109,9 +104,7 @@ def revoke(
     souverixctl pki revoke --certificate alice/ --reason "laptop lost"
     souverixctl pki revoke --fingerprint 5f2a… --domain region-a --reason "key was logged"
     """
-    selectors = [
-        option_values[key] for key in ("identity__principal", "fingerprint", "serial_number")
-    ]
+    selectors = [option_values[key] for key in ("identity__principal", "fingerprint", "serial_number")]
     if sum(map(bool, (certificates, *selectors))) != 1:
         raise BadInput(
             "exactly one certificate or identity is required",

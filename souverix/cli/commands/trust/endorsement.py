@@ -50,35 +50,24 @@ ENDORSEMENT_KEYS = Resource(
     filters=(option("--node NODE", "Show only keys for this node."),),
 )
 ENDORSEMENT_KEYS.add_get(
-    "A TPM with a registered key can enroll without a token. A key's ID is the first 20 digits of its "
-    "fingerprint."
+    "A TPM with a registered key can enroll without a token. A key's ID is the first 20 digits of its fingerprint."
 )
 ENDORSEMENT_KEYS.add_describe()
-ENDORSEMENT_KEYS.add_delete(
-    "A node that enrolled with this key stays enrolled until you revoke its certificate."
-)
+ENDORSEMENT_KEYS.add_delete("A node that enrolled with this key stays enrolled until you revoke its certificate.")
 
 
 @verbs.create.command("endorsement-keys")
 @click.argument("domain")
 @option("-f --file FILE", "CSV file to import.", type=options.FILE, required=True)
 @option("--node-column NAME", "Column that contains the node names.", default="node")
-@option(
-    "--key-column NAME",
-    "Column that contains the keys. Default: fingerprint, public_key or certificate.",
-)
+@option("--key-column NAME", "Column that contains the keys. Default: fingerprint, public_key or certificate.")
 @option(
     "--replace",
     "Allow the imported TPMs to take over existing nodes, and overwrite existing entries in the same domain.",
 )
 @options.write_options
 def import_keys(
-    session: Session,
-    domain: str,
-    file: Path,
-    node_column: str,
-    key_column: str | None,
-    **option_values: Any,
+    session: Session, domain: str, file: Path, node_column: str, key_column: str | None, **option_values: Any
 ) -> None:
     """Import TPM endorsement keys from a manufacturer's CSV file.
 
@@ -93,9 +82,7 @@ def import_keys(
     souverixctl create endorsement-keys edge-zone-a1 -f delivery.csv --dry-run
     souverixctl create endorsement-keys edge-zone-a1 -f delivery.csv --node-column serial --key-column ek
     """
-    key_list = EndorsementKeyFile(
-        read_bounded(file, MAX_FILE_BYTES), domain, node_column, key_column
-    )
+    key_list = EndorsementKeyFile(read_bounded(file, MAX_FILE_BYTES), domain, node_column, key_column)
     if not key_list.lines and not key_list.problems:
         raise BadInput(f"{file} contains no keys", "add at least one row after the header")
     if key_list.ignored and session.output.is_table:
@@ -113,23 +100,15 @@ def import_keys(
         )
     if not option_values["validate_only"]:
         pairs = zip(batches, replies, strict=True)
-        batches_to_write = [
-            batch for batch, reply in pairs if reply.changed_count or option_values["durable_at"]
-        ]
+        batches_to_write = [batch for batch, reply in pairs if reply.changed_count or option_values["durable_at"]]
         # The reply to a retried request has no count, so report the count from the validation pass.
         warn_about_writes(
-            session,
-            [
-                response.receipt
-                for response in _send_batches(session, batches_to_write, option_values)
-            ],
+            session, [response.receipt for response in _send_batches(session, batches_to_write, option_values)]
         )
     changed_count = sum(reply.changed_count for reply in replies)
     outcome = "would be imported (--dry-run)" if option_values["validate_only"] else "imported"
     unchanged_count = len(key_list.lines) - changed_count
-    text = (
-        f"{format_count(changed_count, 'endorsement key')} {outcome}, {unchanged_count} unchanged"
-    )
+    text = f"{format_count(changed_count, 'endorsement key')} {outcome}, {unchanged_count} unchanged"
     combined_response = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
     present(session, combined_response, lambda: session.output.line(text))
 
@@ -180,37 +159,25 @@ def _send_batches(
             request = endorsement_pb2.ImportEndorsementKeysRequest(
                 domain=domain, entries=[line.entry for line in batch]
             )
-            request_id = hashlib.sha256(
-                f"{option_values['request_id']}/{line_number}".encode()
-            ).hexdigest()[:32]
+            request_id = hashlib.sha256(f"{option_values['request_id']}/{line_number}".encode()).hexdigest()[:32]
             try:
                 replies.append(send(session, request, {**option_values, "request_id": request_id}))
             except ApiError:
-                advice = (
-                    "nothing was imported"
-                    if is_dry_run
-                    else "run the command again to import the rest"
-                )
+                advice = "nothing was imported" if is_dry_run else "run the command again to import the rest"
                 session.output.warn(f"stopped at line {line_number}, for domain {domain}; {advice}")
                 raise
     return replies
 
 
-def _read_certificate_files(
-    context: click.Context, _: click.Parameter, paths: tuple[Path, ...]
-) -> str | None:
+def _read_certificate_files(context: click.Context, _: click.Parameter, paths: tuple[Path, ...]) -> str | None:
     """Reads the certificates in the given files and returns them as one PEM string, dropping any other content."""
     certificates = []
     for path in paths:
         data = read_bounded(path, MAX_FILE_BYTES)
         try:
-            certificates += (
-                parse_pem_certificates(data) if b"-----BEGIN" in data else [parse_certificate(data)]
-            )
+            certificates += parse_pem_certificates(data) if b"-----BEGIN" in data else [parse_certificate(data)]
         except CertificateError as error:
-            raise BadInput(
-                f"failed to read PEM or DER certificates from {path}: {error}"
-            ) from error
+            raise BadInput(f"failed to read PEM or DER certificates from {path}: {error}") from error
     return "".join(certificate.to_pem() for certificate in certificates) or None
 
 
@@ -230,8 +197,7 @@ MANUFACTURERS = Resource(
     spec_options=(
         option(
             "--certificates FILE",
-            "The manufacturer's complete set of root and intermediate CA certificates, in PEM or "
-            "DER. Repeatable.",
+            "The manufacturer's complete set of root and intermediate CA certificates, in PEM or DER. Repeatable.",
             type=options.FILE,
             multiple=True,
             callback=_read_certificate_files,

@@ -54,9 +54,7 @@ class EndorsementKeyFile:
 
     def _read(self, text: str) -> None:
         delimiter = max(",;\t", key=text.partition("\n")[0].count)
-        rows = csv.reader(
-            io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
-        )
+        rows = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
         line_number = 1
         try:
             columns = self._read_header(next(rows, []))
@@ -64,39 +62,28 @@ class EndorsementKeyFile:
             for row in rows:
                 cells = [cell.strip() for cell in row]
                 if any(cells) and len(cells) != len(columns):
-                    self.problems[line_number] = (
-                        f"expected {len(columns)} columns, got {len(cells)}"
-                    )
+                    self.problems[line_number] = f"expected {len(columns)} columns, got {len(cells)}"
                 elif any(cells):
                     self._add_row(line_number, dict(zip(columns, cells, strict=True)))
                 line_number = rows.line_num + 1
         except csv.Error as error:
-            self.problems[line_number] = (
-                f"invalid CSV ({error}); check for a missing quotation mark"
-            )
+            self.problems[line_number] = f"invalid CSV ({error}); check for a missing quotation mark"
 
     def _read_header(self, row: list[str]) -> list[str]:
         columns = [_normalize_column_name(cell) for cell in row]
         for option, names in (("node", (self._node_column,)), ("key", self._key_columns)):
             if not set(names) & set(columns):
                 raise BadInput(
-                    f"the header has no {' or '.join(names)} column (found: "
-                    f"{', '.join(columns)[:200] or 'none'})",
+                    f"the header has no {' or '.join(names)} column (found: {', '.join(columns)[:200] or 'none'})",
                     f"specify the column with --{option}-column",
                 )
         for name in filter(None, columns):
-            if name not in (
-                self._node_column,
-                *self._key_columns,
-                "domain",
-                "tags",
-            ) and not name.startswith(_LABEL_PREFIX):
+            if name not in (self._node_column, *self._key_columns, "domain", "tags") and not name.startswith(
+                _LABEL_PREFIX
+            ):
                 self.ignored.append(name)
             elif columns.count(name) > 1:
-                raise BadInput(
-                    f"the header has a duplicate {name} column",
-                    "remove or rename one of the columns",
-                )
+                raise BadInput(f"the header has a duplicate {name} column", "remove or rename one of the columns")
         return columns
 
     def _add_row(self, line_number: int, cells: Mapping[str, str]) -> None:
@@ -105,21 +92,14 @@ class EndorsementKeyFile:
         except ValueError as error:
             self.problems[line_number] = str(error)
             return
-        for value, description in (
-            (entry.fingerprint, "the key"),
-            (entry.node, f"node {entry.node}"),
-        ):
+        for value, description in ((entry.fingerprint, "the key"), (entry.node, f"node {entry.node}")):
             if (first_line := self._first_lines.setdefault(value, line_number)) != line_number:
                 self.problems[line_number] = f"{description} already appears on line {first_line}"
                 return
-        self.lines.append(
-            EndorsementKeyRow(line_number, cells.get("domain") or self._domain, entry)
-        )
+        self.lines.append(EndorsementKeyRow(line_number, cells.get("domain") or self._domain, entry))
 
     def _parse_entry(self, cells: Mapping[str, str]) -> EndorsementKeySpec:
-        keys = {
-            _parse_fingerprint(cells[name], name) for name in self._key_columns if cells.get(name)
-        }
+        keys = {_parse_fingerprint(cells[name], name) for name in self._key_columns if cells.get(name)}
         if len(keys) != 1:
             raise ValueError("the key columns contain different keys" if keys else "missing key")
         if not cells[self._node_column]:

@@ -49,15 +49,11 @@ TOKENS = Resource(
         "STATE": "state",
         "EXPIRES": "spec.expire_time",
         Minor("CREATED BY"): "create_principal",
-        "USED BY": lambda token: (
-            f"{token.use_count} so far" if token.use_count > 1 else token.used_by
-        ),
+        "USED BY": lambda token: f"{token.use_count} so far" if token.use_count > 1 else token.used_by,
         Wide("TAGS"): lambda token: ",".join(token.spec.node_spec.tags),
         "REASON": "spec.reason",
     },
-    filters=(
-        option("--open", "Show only tokens that can still be used.", "states", flag_value="OPEN"),
-    ),
+    filters=(option("--open", "Show only tokens that can still be used.", "states", flag_value="OPEN"),),
 )
 
 
@@ -81,27 +77,16 @@ ENROLLMENTS = Resource(
     names="domains/*/enrollments/*",
     example="edge-zone-a1/edge-7",
     columns={
-        "ENROLLMENT": lambda enrollment: (
-            f"{enrollment.domain}/{enrollment.name.rpartition('/')[2]}"
-        ),
+        "ENROLLMENT": lambda enrollment: f"{enrollment.domain}/{enrollment.name.rpartition('/')[2]}",
         "KIND": "kind",
         "STAGE": "stage",
         "SOURCE": "source",
         "AGE": "request_time",
-        "KEY": lambda enrollment: (enrollment.tpm.endorsement_key or enrollment.key_fingerprint)[
-            :KEY_DIGITS
-        ],
+        "KEY": lambda enrollment: (enrollment.tpm.endorsement_key or enrollment.key_fingerprint)[:KEY_DIGITS],
         Minor("DECIDED BY"): "decide_principal",
         "REASON": _format_reason,
     },
-    filters=(
-        option(
-            "--pending",
-            "Show only machines that are awaiting approval.",
-            "stages",
-            flag_value="PENDING",
-        ),
-    ),
+    filters=(option("--pending", "Show only machines that are awaiting approval.", "stages", flag_value="PENDING"),),
 )
 
 
@@ -121,12 +106,7 @@ def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 @click.argument("domain", default="")
 @option("--node NODE", "Restrict the token to this node. Default: any new node.")
 @option("--relay", "Create a token for a relay instead of a node.")
-@option(
-    "--uses N",
-    "Number of new nodes that may use the token. Default: 1.",
-    "max_uses",
-    type=click.IntRange(min=1),
-)
+@option("--uses N", "Number of new nodes that may use the token. Default: 1.", "max_uses", type=click.IntRange(min=1))
 @option("--needs-approval", "Require an operator to approve each machine.")
 @combined(*NODES.spec_options)
 @option("--child ID", "Create a token for the controller of a new child domain with this ID.")
@@ -137,8 +117,7 @@ def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
 )
 @option(
     "--level",
-    "Authority level for --child: regional for a region, or autonomous for an air-gapped zone. "
-    "Default: local.",
+    "Authority level for --child: regional for a region, or autonomous for an air-gapped zone. Default: local.",
     type=click.Choice(["regional", "local", "autonomous"]),
 )
 @option(
@@ -147,17 +126,9 @@ def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
     "the controller's keys. Requires the fleet-admin role.",
 )
 @option("--user NAME", "Create a token for this user. Requires the fleet-admin role.")
+@option("--valid-for DURATION", "Time until the token expires, up to 30d.", "expire_time", type=time_in, default="24h")
 @option(
-    "--valid-for DURATION",
-    "Time until the token expires, up to 30d.",
-    "expire_time",
-    type=time_in,
-    default="24h",
-)
-@option(
-    "--out FILE",
-    "Write the token to a new file that only you can read, instead of printing it.",
-    type=options.FILE,
+    "--out FILE", "Write the token to a new file that only you can read, instead of printing it.", type=options.FILE
 )
 @options.reason_option
 @options.write_options
@@ -182,11 +153,7 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
     """
     if out is not None:
         require_files_absent(out.parent, out.name)
-    names_by_kind = {
-        kind: option_values[option]
-        for option, kind in _HOLDER_OPTIONS.items()
-        if option_values[option]
-    }
+    names_by_kind = {kind: option_values[option] for option, kind in _HOLDER_OPTIONS.items() if option_values[option]}
     if len(names_by_kind) + bool(relay) > 1:
         raise BadInput("--child, --replica, --user and --relay are mutually exclusive")
     kind, name = names_by_kind.popitem() if names_by_kind else ("RELAY" if relay else "NODE", None)
@@ -210,17 +177,14 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
     if session.output.is_table and reply.secret:
         session.output.line(f"token:            {reply.full_token or reply.secret}")
         session.output.line(f"root fingerprint: {reply.root_fingerprint}")
-        session.output.note(
-            "this token cannot be shown again; keep it secret, because anyone who has it can join"
-        )
+        session.output.note("this token cannot be shown again; keep it secret, because anyone who has it can join")
     if not name:
         warn_about_child_controllers(session, reply.token.domain, "nodes")
 
 
 TOKENS.add_get("Token secrets are not stored, so they cannot be shown.")
 TOKENS.add_delete(
-    "The token remains listed as revoked. Machines that have already used it stay enrolled.",
-    method="Revoke",
+    "The token remains listed as revoked. Machines that have already used it stay enrolled.", method="Revoke"
 )
 ENROLLMENTS.add_get(
     "The KEY column shows the start of the machine's key fingerprint (for a TPM, the endorsement "
@@ -242,9 +206,5 @@ def add_approval_commands(group: Verbs) -> None:
         group,
         "Reject",
         "The machine's token cannot be used again.",
-        option(
-            "--reason TEXT",
-            "Reason for the rejection. It is also shown on the machine.",
-            required=True,
-        ),
+        option("--reason TEXT", "Reason for the rejection. It is also shown on the machine.", required=True),
     )

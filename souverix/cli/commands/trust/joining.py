@@ -13,10 +13,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.cli import options
 from souverix.cli.commands.config import save_context
 from souverix.cli.commands.federation.bundle import create_file_atomically
-from souverix.cli.commands.trust.ca_files import (
-    create_private_directory,
-    require_files_absent,
-)
+from souverix.cli.commands.trust.ca_files import create_private_directory, require_files_absent
 from souverix.cli.session import Session, Verb
 from souverix.client.contexts import SCHEDULE_FILE, Context, ContextsFile
 from souverix.client.errors import BadInput
@@ -46,9 +43,7 @@ from souverix.v1 import enrollment_pb2
 RETRY_WINDOW_S = 60.0
 
 
-@click.command(
-    "join", cls=Verb, short_help="Exchange a join token for a user certificate and a context."
-)
+@click.command("join", cls=Verb, short_help="Exchange a join token for a user certificate and a context.")
 @click.argument("token", default="")
 @option(
     "--from-file FILE",
@@ -72,9 +67,7 @@ def join(session: Session, token: str, from_file: str) -> None:
     check_identity_name(name)
     directory = contexts.path.resolve().parent / name
     files = TrustFiles.in_directory(directory)
-    is_name_taken = name in contexts.contexts and contexts.contexts[name].get("tls") != str(
-        directory
-    )
+    is_name_taken = name in contexts.contexts and contexts.contexts[name].get("tls") != str(directory)
     existing_credentials = files.read() if files.certificate.exists() else None
     token_identity = (join_token.details.name, tuple(join_token.details.path))
     if is_name_taken or (
@@ -88,16 +81,11 @@ def join(session: Session, token: str, from_file: str) -> None:
     if existing_credentials and not set(existing_credentials.roots) & set(issued_chain.roots):
         # The thief of the former root CA could issue any generation.
         open_pin_file(files.roots).path.unlink(missing_ok=True)
-    (directory / SCHEDULE_FILE).unlink(
-        missing_ok=True
-    )  # The next command fetches the downstream CAs.
+    (directory / SCHEDULE_FILE).unlink(missing_ok=True)  # The next command fetches the downstream CAs.
     write_roots(directory, issued_chain.roots)
     write_identity(directory, to_pem(key), issued_chain.certificates)
     credentials = files.read()
-    fields = {
-        "server": ",".join(join_token.details.addresses),
-        "server_name": credentials.controller_name(),
-    }
+    fields = {"server": ",".join(join_token.details.addresses), "server_name": credentials.controller_name()}
     save_context(name, {**fields, "tls": str(directory)})
     (directory / KEY_FILE).unlink()
     _distrust_former_domains(contexts, credentials)
@@ -120,11 +108,7 @@ def _distrust_former_domains(contexts: ContextsFile, credentials: Credentials) -
                 continue
             cas = get_ca_refs(TrustFiles.in_directory(Path(context.tls)).read().ca_chain)
             ca = cas[-1]
-            if (
-                ca.key == issuer.key
-                and ca.domain != issuer.domain
-                and ca.generation < issuer.generation
-            ):
+            if ca.key == issuer.key and ca.domain != issuer.domain and ca.generation < issuer.generation:
                 with find_context_pins(context)[0].update() as pins:
                     pins.revoke(cas)
 
@@ -142,26 +126,17 @@ async def _request_certificate(
     async def send_request(controller: VerifiedController, stub: Any) -> IssuedChain:
         # Compare trust domains rather than roots, because the root may have been rotated since the last sign-in.
         trust_domain = certificate_identity(controller.roots[0]).trust_domain
-        if (
-            existing_credentials is not None
-            and existing_credentials.identity.trust_domain != trust_domain
-        ):
+        if existing_credentials is not None and existing_credentials.identity.trust_domain != trust_domain:
             raise _context_in_use_error(context)
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))
-        issued_certificate = (
-            await call_join_method(controller.route, stub.JoinUser, request)
-        ).issued
+        issued_certificate = (await call_join_method(controller.route, stub.JoinUser, request)).issued
         name = token.details.name
-        return verify_issued_certificate(
-            issued_certificate, controller.roots, key, (Kind.USER,), controller.path, name
-        )
+        return verify_issued_certificate(issued_certificate, controller.roots, key, (Kind.USER,), controller.path, name)
 
     return await call_token_issuer(token, send_request, RETRY_WINDOW_S)
 
 
-@click.command(
-    "admit", cls=Verb, short_help="Process a join request from an air-gapped controller."
-)
+@click.command("admit", cls=Verb, short_help="Process a join request from an air-gapped controller.")
 @click.argument("request")
 @option(
     "--out FILE",

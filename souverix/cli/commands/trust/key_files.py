@@ -9,11 +9,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from souverix.cli import options
-from souverix.cli.commands.trust.ca_files import (
-    ask_passphrase,
-    read_passphrase_file,
-    require_files_absent,
-)
+from souverix.cli.commands.trust.ca_files import ask_passphrase, read_passphrase_file, require_files_absent
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
 from souverix.pkcs11.keys import ensure_signing_key, import_key, open_key, read_key_argument
@@ -35,10 +31,7 @@ group = Verbs(
 )
 
 _key_option = option(
-    "--key-uri URI",
-    f"PKCS#11 URI at which to store the key, such as {EXAMPLE}.",
-    "uri",
-    required=True,
+    "--key-uri URI", f"PKCS#11 URI at which to store the key, such as {EXAMPLE}.", "uri", required=True
 )
 _out_option = option(
     "--out FILE",
@@ -85,13 +78,9 @@ def import_(session: Session, file: str, uri: str, passphrase: bytes | None, out
     require_files_absent(out.parent, out.name)
     target, key = KeyUri.parse(uri), load_private_key(file, passphrase)
     if isinstance(key, NamedKey):
-        raise BadInput(
-            "the key is already in a PKCS#11 token", "use the HSM manufacturer's tools to copy it"
-        )
+        raise BadInput("the key is already in a PKCS#11 token", "use the HSM manufacturer's tools to copy it")
     write_file(out, import_key(key, target, ask_pin).reference, private=True, replace=False)
-    session.output.note(
-        f"imported and tested {target.name}; use {out} from now on, and erase {file} and any copies"
-    )
+    session.output.note(f"imported and tested {target.name}; use {out} from now on, and erase {file} and any copies")
 
 
 def load_private_key(path: str, passphrase: bytes | None) -> PrivateKey:

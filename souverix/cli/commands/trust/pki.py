@@ -35,21 +35,12 @@ from souverix.cli.output.output import Output, styled
 from souverix.cli.output.times import parse_duration
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
-from souverix.pkcs11.keys import (
-    ensure_ca_key,
-)
+from souverix.pkcs11.keys import ensure_ca_key
 from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
-from souverix.trust.ca import (
-    CA_LIFETIME,
-    LEAF_LIFETIMES,
-    ServerNames,
-    describe,
-    new_csr,
-    new_root,
-)
+from souverix.trust.ca import CA_LIFETIME, LEAF_LIFETIMES, ServerNames, describe, new_csr, new_root
 from souverix.trust.certificates import (
     certificate_identity,
     check_time,
@@ -155,8 +146,7 @@ _new_passphrase_option = option(
 )
 _csr_option = option(
     "--csr FILE",
-    "Certificate signing request (PKCS #10, PEM or DER). Only its public key is used. Default: "
-    "generate a new key.",
+    "Certificate signing request (PKCS #10, PEM or DER). Only its public key is used. Default: generate a new key.",
     "public_key",
     type=read_csr_public_key,
 )
@@ -182,19 +172,13 @@ def _create_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
 @_out_option
 @option(
     "--passphrase-file FILE",
-    f"File containing the new passphrase (at least {MIN_PASSPHRASE} characters). Default: "
-    "prompt for it.",
+    f"File containing the new passphrase (at least {MIN_PASSPHRASE} characters). Default: prompt for it.",
     "passphrase",
     type=read_passphrase_file,
 )
 @_key_option
 def init(
-    session: Session,
-    trust_domain: str,
-    domain: str,
-    out: Path,
-    passphrase: bytes | None,
-    key_uri: KeyUri | None,
+    session: Session, trust_domain: str, domain: str, out: Path, passphrase: bytes | None, key_uri: KeyUri | None
 ) -> None:
     """Create the root CA, with an encrypted private key and a certificate that is valid for 20 years.
 
@@ -207,9 +191,7 @@ def init(
     """
     require_files_absent(out, CA_KEY_FILE, CA_FILE, ROOTS_FILE)
     if not (key_uri or passphrase):
-        passphrase = ask_passphrase(
-            f"New passphrase, at least {MIN_PASSPHRASE} characters", twice=True
-        )
+        passphrase = ask_passphrase(f"New passphrase, at least {MIN_PASSPHRASE} characters", twice=True)
     root = new_root(_create_key(key_uri, passphrase), trust_domain, domain, _now())
     key_pem = key_to_pem(root.key, passphrase)
     create_private_directory(out)
@@ -223,11 +205,7 @@ def init(
 @_out_option
 @_key_option
 def request(
-    session: Session,
-    key_uri: KeyUri | None,
-    is_authority: bool,
-    new_passphrase: bytes | None,
-    out: Path,
+    session: Session, key_uri: KeyUri | None, is_authority: bool, new_passphrase: bytes | None, out: Path
 ) -> None:
     """Generate a private key and a certificate signing request (CSR).
 
@@ -329,8 +307,7 @@ def issue_ca(
 @_csr_option
 @option(
     "--dns NAME",
-    "DNS name of a controller or relay. Repeatable. A controller certificate always includes its "
-    "domain's DNS name.",
+    "DNS name of a controller or relay. Repeatable. A controller certificate always includes its domain's DNS name.",
     multiple=True,
 )
 @option("--ip ADDRESS", "IP address of a controller or relay. Repeatable.", multiple=True)
@@ -420,9 +397,7 @@ def inspect(session: Session, path: Path, roots: Path | None) -> None:
         )
         return
     for root in trusted_roots:
-        session.output.note(
-            f"root {certificate_identity(root)}  {_format_fingerprint(fingerprint(root))}"
-        )
+        session.output.note(f"root {certificate_identity(root)}  {_format_fingerprint(fingerprint(root))}")
     try:
         if certificate_identity(certificates[0]).kind is Kind.CA:
             verify_ca_chain(certificates, trusted_roots, _now())

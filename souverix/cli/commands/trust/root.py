@@ -31,11 +31,7 @@ from souverix.formats.bundle.root_chain import (
     root_keys,
 )
 from souverix.formatting import format_count
-from souverix.pkcs11.keys import (
-    as_signing_key,
-    open_key,
-    read_key_argument,
-)
+from souverix.pkcs11.keys import as_signing_key, open_key, read_key_argument
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri
 from souverix.settings.options import option
@@ -76,14 +72,8 @@ _file_option = partial(option, type=options.FILE)
 @option("--old-key FILE", "The current root private key, as a file or pkcs11: URI.", required=True)
 @option("--new-key FILE", "The new root private key, as a file or pkcs11: URI.", required=True)
 @_file_option("--chain FILE", "The current root key chain. Omit for the first rotation.")
-@_file_option(
-    "--out FILE",
-    "Output file for the new chain. An existing file is not overwritten.",
-    required=True,
-)
-def rotate(
-    session: Session, genesis: Path, old_key: str, new_key: str, chain: Path | None, out: Path
-) -> None:
+@_file_option("--out FILE", "Output file for the new chain. An existing file is not overwritten.", required=True)
+def rotate(session: Session, genesis: Path, old_key: str, new_key: str, chain: Path | None, out: Path) -> None:
     """Add a new root key to the chain, signed by both the old and new keys, and print the new public key.
 
     Run this on an offline machine. The output file is not secret, and has no effect until you publish it.
@@ -96,23 +86,18 @@ def rotate(
     if chain is not None:
         successions = _parse_file(chain, MAX_CHAIN_BYTES, read_chain).successions
     try:
-        new_chain = extend_chain(
-            successions, bootstrap_record, _load_root_key(old_key), _load_root_key(new_key)
-        )
+        new_chain = extend_chain(successions, bootstrap_record, _load_root_key(old_key), _load_root_key(new_key))
     except InvalidRootFile as error:
         raise BadInput(
             str(error),
-            "check that --old-key is the latest root key, and that --chain and --genesis belong to "
-            "the same federation",
+            "check that --old-key is the latest root key, and that --chain and --genesis belong to the same federation",
         ) from error
     _write_chain(out, new_chain)
     new_public_key = root_keys(new_chain.successions)[-1]
     outcome = f"root key {len(new_chain.successions)} added; chain written to {out}"
     if session.output.is_table:
         session.output.line(new_public_key)
-        session.output.note(
-            f"{outcome}. Publish the chain, then configure every controller with the new key and chain"
-        )
+        session.output.note(f"{outcome}. Publish the chain, then configure every controller with the new key and chain")
     else:
         session.output.document({"rootPublicKey": new_public_key, "chain": str(out)})
 
@@ -163,9 +148,7 @@ def chain(session: Session, out: Path | None) -> None:
 @group.command("verify", short_help="Verify a root key chain file. Works offline.")
 @_chain_argument
 @option(
-    "--root-key KEY",
-    "A root public key (64 hexadecimal digits) that the chain must contain.",
-    type=parse_public_key,
+    "--root-key KEY", "A root public key (64 hexadecimal digits) that the chain must contain.", type=parse_public_key
 )
 def verify(session: Session, file: Path, root_key: bytes | None) -> None:
     """Verify the order of a root key chain and both signatures on each rotation, and list its keys.
@@ -197,9 +180,7 @@ def _show_root_keys(session: Session, roots: Sequence[str], trusted_root: str) -
             "current": root == roots[-1],
             "trusted": root == trusted_root,
         }
-        rows.append(
-            [str(index), root, ", ".join(note for note, applies in notes.items() if applies)]
-        )
+        rows.append([str(index), root, ", ".join(note for note, applies in notes.items() if applies)])
     session.output.table(("ROOT", "PUBLIC KEY", ""), rows, "no roots: the chain is empty")
 
 

@@ -18,11 +18,7 @@ from cryptography import x509
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.trust.ca_files import (
-    load_ca,
-    load_certificates,
-    read_passphrase_file,
-)
+from souverix.cli.commands.trust.ca_files import load_ca, load_certificates, read_passphrase_file
 from souverix.cli.global_options import Format
 from souverix.cli.output.times import duration_seconds, format_time, time_ago
 from souverix.cli.requests import apply_options, send
@@ -70,15 +66,13 @@ _wait_option = options.wait_timeout_option("2m")
 _signer_options = combined(
     option(
         "--ca-dir DIR",
-        "Directory of the parent CA, if no controller hosts it. For the root domain, this is the "
-        "root CA directory.",
+        "Directory of the parent CA, if no controller hosts it. For the root domain, this is the root CA directory.",
         "ca_dir",
         type=options.FILE,
     ),
     option(
         "--passphrase-file FILE",
-        "File containing the passphrase of the key in --ca-dir. Default: prompt if the key "
-        "is encrypted.",
+        "File containing the passphrase of the key in --ca-dir. Default: prompt if the key is encrypted.",
         "passphrase",
         type=read_passphrase_file,
     ),
@@ -86,10 +80,7 @@ _signer_options = combined(
 _force_option = option("--force", "Proceed even if this locks out controllers, nodes or users.")
 _step_options = combined(
     _domain_argument,
-    option(
-        "--skip-offline",
-        "Do not wait for offline nodes and relays. They catch up when they reconnect.",
-    ),
+    option("--skip-offline", "Do not wait for offline nodes and relays. They catch up when they reconnect."),
     _force_option,
     _wait_option,
     options.write_options,
@@ -101,8 +92,7 @@ _step_options = combined(
 @_signer_options
 @option(
     "--new-root DIR",
-    "Rotate to the root CA in this directory, as created by `pki init`. By default, the domain's CA "
-    "is rotated.",
+    "Rotate to the root CA in this directory, as created by `pki init`. By default, the domain's CA is rotated.",
     "next_root",
     type=options.FILE,
 )
@@ -144,16 +134,11 @@ def start(
     signer = None if ca_dir is None else load_ca(ca_dir, passphrase)
     if next_root is not None:
         if signer is None:
-            raise BadInput(
-                "--new-root requires the current root CA, which must sign its successor",
-                "add --ca-dir DIR",
-            )
+            raise BadInput("--new-root requires the current root CA, which must sign its successor", "add --ca-dir DIR")
         successor = load_ca(next_root, next_passphrase)
         current_ca = parse_der(_fetch_rotation(session, domain).certificates[0])
         request.new_root.succession.CopyFrom(sign_succession(signer, successor.certificate))
-        request.new_root.ca_certificate = to_der(
-            successor.issue_successor(current_ca.public_key(), current_ca, _now())
-        )
+        request.new_root.ca_certificate = to_der(successor.issue_successor(current_ca.public_key(), current_ca, _now()))
     reply = send(session, request, option_values)
     if signer is not None and reply.receipt.domain and not reply.rotation.state.signed:
         pending_rotation = _wait_for_csr(session, domain, wait_timeout, reply.rotation.state.id)
@@ -265,21 +250,14 @@ def get_rotation(session: Session, domain: str) -> None:
 
 
 def _advance_rotation(
-    session: Session,
-    step: rotation_pb2.RotationStep,
-    timeout: Duration,
-    option_values: dict[str, Any],
+    session: Session, step: rotation_pb2.RotationStep, timeout: Duration, option_values: dict[str, Any]
 ) -> None:
     """Advances a CA rotation to its next phase, first waiting until no controller, node or user would be locked out.
     Raises `WaitedTooLong`.
     """
     request = rotation_pb2.AdvanceRotationRequest(step=step)
     apply_options(request, option_values)
-    last_rejection, contexts, note = (
-        None,
-        _find_federation_contexts(session.context),
-        cache(session.output.note),
-    )
+    last_rejection, contexts, note = (None, _find_federation_contexts(session.context), cache(session.output.note))
     for _ in _poll_until_timeout(timeout):
         for context in contexts:
             create_renewer(context).apply_ca_rotations(note)
@@ -313,9 +291,7 @@ def _find_federation_contexts(current_context: Context) -> list[Context]:
     """Returns one context for each local certificate that belongs to the same federation as `current_context`."""
     file, contexts_by_tls_dir = ContextsFile.read(), {current_context.tls: current_context}
     with suppress(TrustError):
-        trust_domain = (
-            TrustFiles.in_directory(Path(current_context.tls)).read().identity.trust_domain
-        )
+        trust_domain = TrustFiles.in_directory(Path(current_context.tls)).read().identity.trust_domain
         for fields in map(file.get_fields, file.contexts):
             if fields.get("tls") and fields.get("server_name", "").endswith(f".{trust_domain}"):
                 contexts_by_tls_dir.setdefault(
@@ -324,9 +300,7 @@ def _find_federation_contexts(current_context: Context) -> list[Context]:
     return list(contexts_by_tls_dir.values())
 
 
-def _wait_for_csr(
-    session: Session, domain: str, timeout: Duration, rotation_id: str = ""
-) -> Rotation:
+def _wait_for_csr(session: Session, domain: str, timeout: Duration, rotation_id: str = "") -> Rotation:
     """Waits for the controller to generate a CSR, and returns the rotation. Raises `BadInput` or `WaitedTooLong`."""
     for _ in _poll_until_timeout(timeout):
         rotation = _fetch_rotation(session, domain)
@@ -380,9 +354,7 @@ def _format_summary(rotation: Rotation) -> str:
         return f"the CA of {rotation.domain} has never been rotated"
     subject = "the root CA" if state.replaces_root else f"the CA of {rotation.domain}"
     compromise_suffix = (
-        f", compromised since {format_time(state.compromise_time)}"
-        if state.HasField("compromise_time")
-        else ""
+        f", compromised since {format_time(state.compromise_time)}" if state.HasField("compromise_time") else ""
     )
     return f"rotation of {subject}{compromise_suffix}: {enum_field_name(state, 'phase')}"
 

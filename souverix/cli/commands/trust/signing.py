@@ -29,19 +29,9 @@ from souverix.payloads.platforms import platform_list
 from souverix.settings.options import combined, option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.documents import sha256_digest
-from souverix.trust.evidence.envelopes import (
-    MAX_ENVELOPE_BYTES,
-    Envelope,
-    is_envelope_signed_by,
-    read_envelope,
-)
+from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, Envelope, is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.pins import SUCCESSION_TYPE, read_pins, read_succession
-from souverix.trust.evidence.release_statements import (
-    MAX_COUNTER,
-    ReleaseStatement,
-    sign_envelope,
-    sign_release,
-)
+from souverix.trust.evidence.release_statements import MAX_COUNTER, ReleaseStatement, sign_envelope, sign_release
 from souverix.trust.files import write_file
 from souverix.v1 import artifact_pb2
 
@@ -50,12 +40,7 @@ T = TypeVar("T")
 _file_option = partial(option, type=options.FILE)
 _COUNTER = click.IntRange(1, MAX_COUNTER)
 _key_options = combined(
-    option(
-        "--signing-key FILE",
-        "Private key, as an OpenSSL PEM file or a pkcs11: URI.",
-        "key_file",
-        required=True,
-    ),
+    option("--signing-key FILE", "Private key, as an OpenSSL PEM file or a pkcs11: URI.", "key_file", required=True),
     option(
         "--passphrase-file FILE",
         "File containing the key's passphrase. Prompts if omitted.",
@@ -97,11 +82,7 @@ _key_options = combined(
     type=_COUNTER,
 )
 @_key_options
-@_file_option(
-    "--out FILE",
-    "Output file for the statement. An existing file is not overwritten.",
-    required=True,
-)
+@_file_option("--out FILE", "Output file for the statement. An existing file is not overwritten.", required=True)
 def create_statement(
     session: Session,
     component: str,
@@ -120,9 +101,7 @@ def create_statement(
             "use the counter of the release that nodes will roll back from",
         )
     digest = _compute_release_digest(**content)
-    release = ReleaseStatement(
-        component=component, version=version, counter=counter, rollback_from=rollback_from or 0
-    )
+    release = ReleaseStatement(component=component, version=version, counter=counter, rollback_from=rollback_from or 0)
     document = sign_release(release, digest, load_private_key(key_file, passphrase))
     write_file(out, document, private=False, replace=False)
     session.output.note(
@@ -130,9 +109,7 @@ def create_statement(
     )
 
 
-def _compute_release_digest(
-    payload: str | None, platforms: Sequence[str], digest: str | None
-) -> str:
+def _compute_release_digest(payload: str | None, platforms: Sequence[str], digest: str | None) -> str:
     """Computes the release digest from --payload, --platform or --digest. Raises `BadInput` or `OSError`."""
     if sum(map(bool, (payload, platforms, digest))) != 1:
         raise BadInput("exactly one of --payload, --platform and --digest is required")
@@ -140,19 +117,12 @@ def _compute_release_digest(
         return compute_file_digest(payload)
     if digest:
         if not is_digest(digest):
-            raise BadInput(
-                f"invalid digest {digest!r}", "use sha256: followed by 64 hexadecimal digits"
-            )
+            raise BadInput(f"invalid digest {digest!r}", "use sha256: followed by 64 hexadecimal digits")
         return digest
     files = [value.partition("=")[::2] for value in platforms]
     if not all(platform and file for platform, file in files):
-        raise BadInput(
-            "invalid --platform: expected ARCH[/MODEL]=FILE",
-            "use a value such as arm64=gw-arm64.tar",
-        )
-    platform_index = platform_list(
-        (platform, compute_file_digest(file)) for platform, file in files
-    )
+        raise BadInput("invalid --platform: expected ARCH[/MODEL]=FILE", "use a value such as arm64=gw-arm64.tar")
+    platform_index = platform_list((platform, compute_file_digest(file)) for platform, file in files)
     return sha256_digest(platform_index.encode())
 
 
@@ -177,9 +147,7 @@ group = Verbs(
     "Output file for the signed pin update. If the file exists, your signature is added to it.",
     required=True,
 )
-def sign_pins(
-    session: Session, file: Path, previous: Path, key_file: str, passphrase: bytes | None, out: Path
-) -> None:
+def sign_pins(session: Session, file: Path, previous: Path, key_file: str, passphrase: bytes | None, out: Path) -> None:
     """Sign the pins in FILE as the successor to --previous, and report how many more signatures are required.
 
     \b
@@ -193,9 +161,7 @@ def sign_pins(
             f'set name = "{old_pins.name}" and generation = {old_pins.generation + 1} in {file}',
         )
     key = load_private_key(key_file, passphrase)
-    if not any(
-        signer.signs_pins and signer.key == key.public_key() for signer in old_pins.signers.values()
-    ):
+    if not any(signer.signs_pins and signer.key == key.public_key() for signer in old_pins.signers.values()):
         raise BadInput(f"{key_file} is not the key of a signer with signs_pins in {previous}")
     envelope = Envelope(SUCCESSION_TYPE, text, ())
     if out.exists():
@@ -217,11 +183,7 @@ def sign_pins(
     else:
         signers = old_pins.find_valid_signers(envelope)
     missing_count = old_pins.threshold - len(signers)
-    state = (
-        f"{format_count(missing_count, 'more signature')} required"
-        if missing_count > 0
-        else "ready to publish"
-    )
+    state = f"{format_count(missing_count, 'more signature')} required" if missing_count > 0 else "ready to publish"
     session.output.note(f"{out} is signed by {', '.join(signers)}: {state}")
 
 
@@ -242,9 +204,7 @@ def publish_pins(session: Session, file: Path, domain: str, **option_values: Any
     def add_succession() -> Any:
         _, policy = POLICIES.fetch(session, name)
         updated_policy = artifact_pb2.SupplyPolicy(name=name, etag=policy.etag)
-        updated_policy.spec.pin_successions.extend(
-            dict.fromkeys([*policy.spec.pin_successions, document])
-        )
+        updated_policy.spec.pin_successions.extend(dict.fromkeys([*policy.spec.pin_successions, document]))
         return POLICIES.update(session, updated_policy, ["spec.pin_successions"], option_values)
 
     outcome = f"generation {pins.generation} of pin set {pins.name} published in {domain}"

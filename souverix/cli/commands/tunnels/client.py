@@ -53,9 +53,7 @@ class Tunnel:
             try:
                 await Endpoint(self, local).run()
             except TunnelError as error:
-                raise ClientError(
-                    f"the tunnel to {self._first_request.node} failed: {error}"
-                ) from error
+                raise ClientError(f"the tunnel to {self._first_request.node} failed: {error}") from error
             while await self._next_reply is not None:
                 self._next_reply = self._read_next_reply()
 

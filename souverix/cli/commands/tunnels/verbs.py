@@ -45,9 +45,7 @@ HANG_UP_GRACE_S = 5
     type=click.IntRange(0, 2**31 - 1),
 )
 @metadata_reason_option
-def logs(
-    session: Session, node: str, component: str, follow: bool, since: str | None, tail: int | None
-) -> None:
+def logs(session: Session, node: str, component: str, follow: bool, since: str | None, tail: int | None) -> None:
     """Print a node's logs.
 
     COMPONENT is a component name or a log defined in the node's agent configuration, and defaults to the agent's own
@@ -73,9 +71,7 @@ def logs(
 
     async def print_chunk(data: bytes) -> None:
         lines = decoder.decode(data, final=not data).split("\n")
-        sys.stdout.write(
-            "\n".join("\t".join(map(escape_unprintable, line.split("\t"))) for line in lines)
-        )
+        sys.stdout.write("\n".join("\t".join(map(escape_unprintable, line.split("\t"))) for line in lines))
         sys.stdout.flush()
 
     request = tunnel_pb2.ReadLogsRequest(node=node, logs=query)
@@ -86,19 +82,13 @@ def logs(
 @click.argument("node", metavar="NODE")
 @click.argument("port", metavar="PORT")
 @option(
-    "--local-port N",
-    "Local port to listen on at 127.0.0.1. Default: any free port.",
-    type=click.IntRange(1, 65535),
+    "--local-port N", "Local port to listen on at 127.0.0.1. Default: any free port.", type=click.IntRange(1, 65535)
 )
 @click.option(
-    "--stdio",
-    is_flag=True,
-    help="Forward a single connection over stdin and stdout, for use as an ssh ProxyCommand.",
+    "--stdio", is_flag=True, help="Forward a single connection over stdin and stdout, for use as an ssh ProxyCommand."
 )
 @metadata_reason_option
-def port_forward(
-    session: Session, node: str, port: str, local_port: int | None, stdio: bool
-) -> None:
+def port_forward(session: Session, node: str, port: str, local_port: int | None, stdio: bool) -> None:
     """Forward a local port to a port on a node.
 
     PORT is a port name defined in the node's agent configuration. Forwarding requires the port-forwarder role, and each
@@ -119,9 +109,7 @@ def port_forward(
         asyncio.run(_listen(session, session.connection, request, local_port or 0))
 
 
-async def _listen(
-    session: Session, client: Client, request: tunnel_pb2.ForwardPortRequest, port: int
-) -> None:
+async def _listen(session: Session, client: Client, request: tunnel_pb2.ForwardPortRequest, port: int) -> None:
     async def forward(connection: socket.socket) -> None:
         try:
             with local_socket(connection) as local:

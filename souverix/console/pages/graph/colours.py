@@ -21,13 +21,10 @@ class Shade(NamedTuple):
 
 UNKNOWN = Shade("unknown", "?", "shade-unknown")
 
-_MODES = {
-    mode: Shade(style.label, style.symbol, style.css_class) for mode, style in MODES.items() if mode
-}
+_MODES = {mode: Shade(style.label, style.symbol, style.css_class) for mode, style in MODES.items() if mode}
 
 _LAST_KNOWN_MODES = {
-    mode: Shade(f"was {shade.label}", shade.symbol, UNKNOWN.css_class)
-    for mode, shade in _MODES.items()
+    mode: Shade(f"was {shade.label}", shade.symbol, UNKNOWN.css_class) for mode, shade in _MODES.items()
 }
 
 _HEALTHS: dict[int, Shade] = {

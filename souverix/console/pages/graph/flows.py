@@ -100,9 +100,7 @@ class Flows:
 
 def _spread_ports(segments: list[Segment]) -> None:
     """Gives each flow that attaches to a row its own `y`, in an order in which these flows do not cross."""
-    segments.sort(
-        key=lambda part: (part.continues_down, -part.x if part.continues_down else part.x)
-    )
+    segments.sort(key=lambda part: (part.continues_down, -part.x if part.continues_down else part.x))
     attached = [index for index, part in enumerate(segments) if part.is_source or part.is_target]
     top = MIDDLE_PX - (len(attached) - 1) * PORT_PX // 2
     for port, index in enumerate(attached):

@@ -191,10 +191,7 @@ class FleetTree:
     def _add_external_endpoints(self) -> list[Branch]:
         ends = dict.fromkeys(end for edge in self.declared for end in (edge_source(edge), edge.to))
         names = [name for name in ends if name in self.vertices and not self.find(name)]
-        return [
-            self._add(Branch("external", self.vertices[name]))
-            for name in sorted(names[:MAX_EXTERNAL_ROWS])
-        ]
+        return [self._add(Branch("external", self.vertices[name])) for name in sorted(names[:MAX_EXTERNAL_ROWS])]
 
 
 def vertex_id(name: str) -> str:

@@ -98,9 +98,7 @@ class GraphView:
 
     def is_selected_edge(self, edge: graph_pb2.Edge) -> bool:
         """Returns whether a relationship starts or ends in the selection, or in a selected node's group."""
-        return any(
-            self.tree.find(end) in self._selected_rows for end in (edge_source(edge), edge.to)
-        )
+        return any(self.tree.find(end) in self._selected_rows for end in (edge_source(edge), edge.to))
 
     def is_beside_children(self, branch: Branch) -> bool:
         """Returns whether a branch's children are drawn to its right. Otherwise, they are indented beneath it."""
@@ -142,9 +140,7 @@ class GraphView:
         worst = self._find_worst_hidden_problem(branch)
         problems = [worst] if worst else []
         unhealthy = _STATUSES[graph_pb2.DOMAIN_STATUS_UNHEALTHY]
-        has_unhealthy_nodes = any(
-            count.node_count for count in branch.nodes.healths if count.health in _UNHEALTHY
-        )
+        has_unhealthy_nodes = any(count.node_count for count in branch.nodes.healths if count.health in _UNHEALTHY)
         if has_unhealthy_nodes and not branch.entry.expanded and worst != unhealthy:
             problems.append(unhealthy)
         return problems
@@ -156,9 +152,7 @@ class GraphView:
             return None
         if entry.status == graph_pb2.DOMAIN_STATUS_DISCONNECTED:
             domain, air_gap = entry.domain, entry.domain.air_gap
-            is_planned = domain.HasField("next_sync_time") or (
-                air_gap.domain and not air_gap.overdue
-            )
+            is_planned = domain.HasField("next_sync_time") or (air_gap.domain and not air_gap.overdue)
             is_shown = domain.HasField("unreachable_since_time") and not is_planned
             return None if is_shown else StatusStyle("subdomain offline", "warn")
         status = self.status(branch)
@@ -194,14 +188,11 @@ class GraphView:
         return branch.parent is not None and self._is_inside(branch.parent)
 
 
-async def load_graph(
-    client: AsyncClient, domain: str, query: Mapping[str, str]
-) -> GraphView | None:
+async def load_graph(client: AsyncClient, domain: str, query: Mapping[str, str]) -> GraphView | None:
     """Loads the graph of a domain's subtree. Returns None if the domain did not exist at the requested time."""
     state, as_of_time = GraphState.from_query(query), parse_time(query.get("at", ""))
     rollouts, policies = await asyncio.gather(
-        _list_rollouts(client, domain, state, as_of_time),
-        _list_policies(client, domain, state, as_of_time),
+        _list_rollouts(client, domain, state, as_of_time), _list_policies(client, domain, state, as_of_time)
     )
     state = state.with_default("rollout", next(iter(rollouts), ""))
     state = state.with_default("boundary", next(iter(policies), ""))
@@ -215,9 +206,7 @@ async def load_graph(
     return graph
 
 
-def _build_request(
-    domain: str, state: GraphState, as_of_time: Timestamp | None
-) -> graph_pb2.GetGroupedGraphRequest:
+def _build_request(domain: str, state: GraphState, as_of_time: Timestamp | None) -> graph_pb2.GetGroupedGraphRequest:
     request = graph_pb2.GetGroupedGraphRequest(
         domain=domain,
         include_subtree=True,
@@ -243,9 +232,7 @@ async def _list_rollouts(
         return {}
     reply = await fetch_rollouts(client, domain, MAX_CHOICES)
     return {
-        rollout.name: f"{rollout.domain}/{rollout.id}"
-        for rollout in reply.rollouts
-        if rollout.HasField("strategy")
+        rollout.name: f"{rollout.domain}/{rollout.id}" for rollout in reply.rollouts if rollout.HasField("strategy")
     }
 
 
@@ -259,11 +246,7 @@ async def _list_policies(
     if state.outline != "policy":
         return {}
     request = node_pb2.CountNodesRequest(
-        domain=domain,
-        include_subtree=True,
-        group_by="policy_names",
-        max_groups=MAX_CHOICES,
-        as_of_time=as_of_time,
+        domain=domain, include_subtree=True, group_by="policy_names", max_groups=MAX_CHOICES, as_of_time=as_of_time
     )
     reply = await client.call(request)
     return {group.value: _format_boundary(group.value) for group in reply.groups if group.value}

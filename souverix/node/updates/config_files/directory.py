@@ -53,9 +53,7 @@ class Directory:
             with open(
                 name,
                 "rb",
-                opener=lambda file_name, open_flags: os.open(
-                    file_name, open_flags | flags, dir_fd=parent_fd
-                ),
+                opener=lambda file_name, open_flags: os.open(file_name, open_flags | flags, dir_fd=parent_fd),
             ) as file:
                 file_stat = os.fstat(file.fileno())
                 if not stat.S_ISREG(file_stat.st_mode):
@@ -85,26 +83,18 @@ class Directory:
                 if file is not None:
                     self._write_temporary(path, file)
             secret_files = {
-                file_path: entry
-                for file_path, entry in changed_files.items()
-                if isinstance(entry, SecretFile)
+                file_path: entry for file_path, entry in changed_files.items() if isinstance(entry, SecretFile)
             }
             if self.on_tmpfs:
-                Directory(self.on_tmpfs).write(
-                    {path: secret_files.get(path) for path in changed_files}
-                )
+                Directory(self.on_tmpfs).write({path: secret_files.get(path) for path in changed_files})
             for path, file in changed_files.items():
                 with self._open_parent(path) as (parent_fd, name), contextlib.ExitStack() as stack:
                     if path in secret_files:
-                        stack.enter_context(
-                            overwrite_if_unlinked(Path(f"/proc/self/fd/{parent_fd}", name))
-                        )
+                        stack.enter_context(overwrite_if_unlinked(Path(f"/proc/self/fd/{parent_fd}", name)))
                     if file is None:
                         os.unlink(name, dir_fd=parent_fd)
                     else:
-                        os.rename(
-                            _temporary_name(name), name, src_dir_fd=parent_fd, dst_dir_fd=parent_fd
-                        )
+                        os.rename(_temporary_name(name), name, src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
                     os.fsync(parent_fd)
         finally:
             self._remove_temporaries(changed_files)
@@ -164,19 +154,12 @@ class Directory:
             for name in names:
                 if create:
                     _create_directory(directory_fd, name)
-                parent_fd, directory_fd = (
-                    directory_fd,
-                    os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory_fd),
-                )
+                parent_fd, directory_fd = (directory_fd, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory_fd))
                 os.close(parent_fd)
             yield directory_fd, base_name
         except OSError as error:
             is_link = error.errno in (errno.ELOOP, errno.ENOTDIR)
-            cause = (
-                "Path contains a symlink, or a file where a directory is expected"
-                if is_link
-                else error.strerror
-            )
+            cause = "Path contains a symlink, or a file where a directory is expected" if is_link else error.strerror
             raise OSError(error.errno, cause, str(self.path / path)) from error
         finally:
             os.close(directory_fd)
@@ -205,11 +188,7 @@ def _create_directory(parent_fd: int, name: str) -> None:
 
 
 def _create_file(parent_fd: int, name: str, file: File, *, is_durable: bool) -> None:
-    with open(
-        name,
-        "xb",
-        opener=lambda file_name, flags: os.open(file_name, flags, 0o600, dir_fd=parent_fd),
-    ) as output:
+    with open(name, "xb", opener=lambda file_name, flags: os.open(file_name, flags, 0o600, dir_fd=parent_fd)) as output:
         output.write(file.content.encode("latin-1"))
         output.flush()
         os.fchown(output.fileno(), file.uid, file.gid)

@@ -25,13 +25,7 @@ from souverix.node.host.secure_erase import overwrite_if_unlinked
 from souverix.node.updates.config_files.directory import Directory, File, SecretFile
 from souverix.node.updates.config_files.sources import TemplateSources
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import (
-    ComponentRecord,
-    MeasuredFiles,
-    Measurement,
-    Target,
-    Update,
-)
+from souverix.node.updates.records import ComponentRecord, MeasuredFiles, Measurement, Target, Update
 from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, error_to_result
 from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, NODE_LABELS, select_labels
 from souverix.settings.declaration import from_table
@@ -83,10 +77,7 @@ class ConfigFiles:
     """One component's rendered files. Raises OSError, or ValueError if the journal in `work` is corrupt."""
 
     def __init__(
-        self,
-        settings: ComponentSettings,
-        work_dir: Path,
-        secret_directory: SecretDirectory | None = None,
+        self, settings: ComponentSettings, work_dir: Path, secret_directory: SecretDirectory | None = None
     ) -> None:
         self._settings, self._work_dir, self._file = settings, work_dir, work_dir / "journal.json"
         self._secret_directory = secret_directory
@@ -99,8 +90,7 @@ class ConfigFiles:
         if self._file.exists():
             try:
                 stored_journal = from_table(
-                    _Journal,
-                    _map_generations(json.loads(self._file.read_bytes()), self._decrypt_generation),
+                    _Journal, _map_generations(json.loads(self._file.read_bytes()), self._decrypt_generation)
                 )
             except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
                 raise ValueError(f"{self._file} is corrupt; delete it") from None
@@ -118,18 +108,12 @@ class ConfigFiles:
         """Moves files that contain secrets from disk to tmpfs."""
         if self._secret_directory is not None and self.is_private:
             for path in self._journal.current.files:
-                self._secret_directory.move_to_tmpfs(
-                    self._directory, path, needs_restart=needs_restart
-                )
+                self._secret_directory.move_to_tmpfs(self._directory, path, needs_restart=needs_restart)
 
-    def measure(
-        self, measured: Measurement, release: Path | None, record: ComponentRecord
-    ) -> Measurement:
+    def measure(self, measured: Measurement, release: Path | None, record: ComponentRecord) -> Measurement:
         """Adds the state of the rendered files to `measured`, and drops generations that no update needs."""
         journal, current = self._journal, self._journal.current
-        needed_ids = {
-            update.previous.generation for update in (record.update, record.soaking) if update
-        }
+        needed_ids = {update.previous.generation for update in (record.update, record.soaking) if update}
         earlier = tuple(generation for generation in journal.earlier if generation.id in needed_ids)
         staged_generation = journal.staged if record.update else None
         try:
@@ -143,9 +127,7 @@ class ConfigFiles:
             paths, is_stale = [MANIFEST_FILE], True
         files = MeasuredFiles(
             paths=tuple(sorted({*paths, *journal.written})),
-            changed_paths=tuple(
-                sorted(self._directory.find_changed(self._get_expected_files(current)))
-            ),
+            changed_paths=tuple(sorted(self._directory.find_changed(self._get_expected_files(current)))),
             label_names=current.label_names,
             labels=current.labels,
             generation=current.id,
@@ -180,9 +162,7 @@ class ConfigFiles:
                 return CallResult(0, "")
             self._check_directory(release)
             is_private = PREFIX in (desired_target.config or update.previous.config)
-            generation = self._render_generation(
-                sources, desired_target, is_pinned=is_pinned, is_private=is_private
-            )
+            generation = self._render_generation(sources, desired_target, is_pinned=is_pinned, is_private=is_private)
             result = self._validate(sources, generation, run)
         except RendererFailed as error:
             return CallResult(EXIT_TEMPFAIL, str(error))
@@ -193,9 +173,7 @@ class ConfigFiles:
             return CallResult(code, f"configuration validation failed: {result.reason}")
         if not desired_target.version:
             reload = {"SOUVERIX_RELOAD": self._choose_reload(sources, generation, update)}
-            generation = replace(
-                generation, variables=_script_variables(sources, self._directory.path) | reload
-            )
+            generation = replace(generation, variables=_script_variables(sources, self._directory.path) | reload)
         self._write(replace(self._journal, staged=generation))
         return result
 
@@ -223,15 +201,11 @@ class ConfigFiles:
         """Whether the active files were rendered from a configuration that contains secrets."""
         return self._journal.current.is_private
 
-    def _choose_reload(
-        self, sources: TemplateSources, generation: _Generation, update: Update
-    ) -> str:
+    def _choose_reload(self, sources: TemplateSources, generation: _Generation, update: Update) -> str:
         """Returns the shell command that puts a generation into effect, or an empty string to restart the component."""
         # Check both the journal and the disk, because the component may or may not have loaded a manual edit.
         is_modified = self._directory.find_changed(self._get_expected_files(generation))
-        if generation.files == self._journal.current.files and not (
-            is_modified or update.was_failed
-        ):
+        if generation.files == self._journal.current.files and not (is_modified or update.was_failed):
             return ":"
         return "" if update.was_unhealthy else sources.manifest.reload
 
@@ -248,26 +222,18 @@ class ConfigFiles:
             raise ValueError(
                 "the component has templates but no config_directory; set it in the node's configuration file"
             )
-        for protected_path in filter(
-            None, (release_dir, self._work_dir.parents[1], self._settings.program)
-        ):
+        for protected_path in filter(None, (release_dir, self._work_dir.parents[1], self._settings.program)):
             if overlaps(directory, protected_path):
-                raise ValueError(
-                    f"config_directory overlaps with {protected_path}; choose another directory"
-                )
+                raise ValueError(f"config_directory overlaps with {protected_path}; choose another directory")
         if not os.access(directory if directory.exists() else directory.parent, os.W_OK):
-            raise ValueError(
-                f"{directory} is not writable; create it and give the updater service write access"
-            )
+            raise ValueError(f"{directory} is not writable; create it and give the updater service write access")
 
     def _render_generation(
         self, sources: TemplateSources, desired_target: Target, *, is_pinned: bool, is_private: bool
     ) -> _Generation:
         """Renders all templates into a new generation (a snapshot of the configuration files)."""
         templates = sources.templates(is_pinned=is_pinned)
-        labels = (
-            self._journal.current.labels if desired_target.labels is None else desired_target.labels
-        )
+        labels = self._journal.current.labels if desired_target.labels is None else desired_target.labels
         # If rendering fails, a change to any label could fix it.
         self.label_names = (ALL_LABELS, *NODE_LABELS.values())
         render_result = render(templates, sources.values, labels)
@@ -286,9 +252,7 @@ class ConfigFiles:
             version=desired_target.version,
         )
 
-    def _validate(
-        self, sources: TemplateSources, generation: _Generation, run_script: RunScript
-    ) -> CallResult:
+    def _validate(self, sources: TemplateSources, generation: _Generation, run_script: RunScript) -> CallResult:
         """Runs the release's validation command on a temporary copy of the new files.
 
         If there is no validation command, only checks that the files can be written with the requested owners.
@@ -303,9 +267,7 @@ class ConfigFiles:
             if not sources.manifest.validate:
                 return CallResult(0, "")
             script.write_text(sources.manifest.validate, "utf-8")
-            result = run_script(
-                script, candidate_directory, _script_variables(sources, candidate_directory)
-            )
+            result = run_script(script, candidate_directory, _script_variables(sources, candidate_directory))
         finally:
             shutil.rmtree(candidate_directory, ignore_errors=True)
         return replace(result, output=result.output.replace(f"{candidate_directory}/", ""))
@@ -320,9 +282,7 @@ class ConfigFiles:
     def _activate(self, new_generation: _Generation) -> None:
         """Writes a snapshot of the configuration files to disk, journaling it first for crash recovery."""
         old_journal = self._journal
-        originals = {
-            path: file for path in new_generation.files if (file := self._read_original(path))
-        }
+        originals = {path: file for path in new_generation.files if (file := self._read_original(path))}
         earlier_generations = tuple(
             generation
             for generation in (*old_journal.earlier, old_journal.current)
@@ -336,9 +296,7 @@ class ConfigFiles:
             originals=originals,
         )
         written = tuple(sorted({*old_journal.written, *new_generation.files}))
-        self._write(
-            replace(new_journal, written=written, originals=old_journal.originals | originals)
-        )
+        self._write(replace(new_journal, written=written, originals=old_journal.originals | originals))
         self._directory.write(self._get_expected_files(new_generation))
         self._write(new_journal)
 
@@ -365,9 +323,7 @@ class ConfigFiles:
             return generation
         try:
             return (
-                self._secret_directory.secrets.decrypt_local(generation)
-                if self._secret_directory
-                else _LOST_GENERATION
+                self._secret_directory.secrets.decrypt_local(generation) if self._secret_directory else _LOST_GENERATION
             )
         except SecretNotDelivered:
             raise

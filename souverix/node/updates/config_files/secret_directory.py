@@ -65,9 +65,7 @@ class SecretDirectory:
 
     def save(self) -> None:
         """Updates the encrypted copy if any file has changed. Raises OSError if the directory exceeds the limits."""
-        file_stats = {
-            entry: entry.lstat() for entry in islice(self.path.rglob("*"), MAX_COPIED_ENTRIES)
-        }
+        file_stats = {entry: entry.lstat() for entry in islice(self.path.rglob("*"), MAX_COPIED_ENTRIES)}
         size_bytes = sum(status.st_size for status in file_stats.values())
         if len(file_stats) == MAX_COPIED_ENTRIES or size_bytes > MAX_COPIED_BYTES:
             raise OSError(errno.EFBIG, "Secret directory is too large", str(self.path))
@@ -104,9 +102,7 @@ class SecretDirectory:
     @property
     def restarts_left(self) -> int:
         """The remaining restart attempts, or 0 if no restart is due. Persists across restarts of this process."""
-        return (
-            self._restart_counter_file.stat().st_size if self._restart_counter_file.exists() else 0
-        )
+        return self._restart_counter_file.stat().st_size if self._restart_counter_file.exists() else 0
 
     def request_restart(self, tries: int = MAX_RESTARTS) -> None:
         """Records that the component must be restarted, with at most `tries` attempts. Zero clears the request."""

@@ -55,31 +55,23 @@ class TemplateSources:
         """Returns all templates by path. Raises ValueError if a policy template is not allowed."""
         allowed_patterns = self.manifest.policy_files
         return merge_templates(
-            self._release_templates,
-            self._policy_templates,
-            allowed_patterns if allowed_patterns or is_pinned else None,
+            self._release_templates, self._policy_templates, allowed_patterns if allowed_patterns or is_pinned else None
         )
 
-    def build_file(
-        self, path: str, text: str, original_file: File | None, *, is_private: bool
-    ) -> File:
+    def build_file(self, path: str, text: str, original_file: File | None, *, is_private: bool) -> File:
         """Builds a file with the mode and owner from the manifest, defaulting to `original_file`'s. Raises
         ValueError.
         """
         spec = self.manifest.files.get(path, FileDeclaration())
         defaults = original_file or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())
         if defaults.mode & 0o111:
-            raise ValueError(
-                f"{path} is executable on the node; templates cannot replace executables"
-            )
+            raise ValueError(f"{path} is executable on the node; templates cannot replace executables")
         owner, group = spec.owner or str(defaults.uid), spec.group or str(defaults.gid)
         try:
             uid = int(owner) if owner.isdecimal() else pwd.getpwnam(owner).pw_uid
             gid = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
         except KeyError as error:
-            raise ValueError(
-                f"{path}: user or group {owner}:{group} does not exist on the node"
-            ) from error
+            raise ValueError(f"{path}: user or group {owner}:{group} does not exist on the node") from error
         mode = int(spec.mode, 8) if spec.mode else defaults.mode
         mode &= 0o660 if is_private else 0o664
         return File(content=text.encode().decode("latin-1"), mode=mode, uid=uid, gid=gid)

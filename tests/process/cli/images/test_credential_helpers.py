@@ -13,16 +13,13 @@ from tests.unit.cli.images.auth_files import written
 
 
 @pytest.mark.parametrize(
-    "document",
-    [{"credHelpers": {"a.example": "ring"}}, {"credsStore": "ring", "auths": {"a.example": {}}}],
+    "document", [{"credHelpers": {"a.example": "ring"}}, {"credsStore": "ring", "auths": {"a.example": {}}}]
 )
-def test_credential_helper_is_invoked(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, document: Any
-) -> None:
+def test_credential_helper_is_invoked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, document: Any) -> None:
     helper = tmp_path / "docker-credential-ring"
     helper.write_text("""#!/bin/sh\nprintf '{"Username": "%s", "Secret": "%s"}' "$1" "$(cat)"\n""")
     helper.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    assert find_credentials(
-        "a.example", "app", written(tmp_path / "auth.json", document)
-    ) == RegistryCredentials("get", "a.example")
+    assert find_credentials("a.example", "app", written(tmp_path / "auth.json", document)) == RegistryCredentials(
+        "get", "a.example"
+    )

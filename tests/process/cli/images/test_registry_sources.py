@@ -17,12 +17,7 @@ from souverix.cli.images.source import ImageReader, fallback_tag
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, SPDX_TYPES
-from tests.unit.cli.images.scripted_registry import (
-    Answer,
-    Request,
-    ScriptedRegistry,
-    scripted_registry,
-)
+from tests.unit.cli.images.scripted_registry import Answer, Request, ScriptedRegistry, scripted_registry
 from tests.unit.cli.images.signatures import BUNDLE, artifact, signature_of
 from tests.unit.controller.features.supply.signers import statement
 from tools.lab.layers import layer
@@ -33,9 +28,7 @@ ENDLESS = itertools.repeat(b" " * 65536)
 @pytest.fixture
 def image(scripted: ScriptedRegistry) -> oci.Image:
     """The image app:1."""
-    digest = scripted.blobs.index(
-        scripted.blobs.manifest("amd64", layer({"a": random.randbytes(2000)}))
-    )
+    digest = scripted.blobs.index(scripted.blobs.manifest("amd64", layer({"a": random.randbytes(2000)})))
     scripted.tag("1", digest)
     return scripted.blobs.image(digest, "amd64")
 
@@ -49,9 +42,7 @@ def saved(reader: ImageReader, directory: Path) -> list[bytes]:
     return blobs
 
 
-def test_the_tag_is_resolved_once(
-    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path
-) -> None:
+def test_the_tag_is_resolved_once(scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path) -> None:
     reader = ImageReader(scripted.open("app:1"))
     scripted.tag("1", scripted.blobs.manifest("amd64", layer({"other": b""}))["digest"])
     assert saved(reader, tmp_path) == [scripted.blobs[blob.digest] for blob in image.blobs]
@@ -63,14 +54,8 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
     blobs, reader = scripted.blobs, ImageReader(scripted.open("app:1"))
     good, foreign = signature_of(reader.digest), signature_of(image.id)
     huge = {**blobs.add(BUNDLE, b"huge"), "size": 2**40}
-    bad = [
-        artifact(blobs, each)
-        for each in (blobs.add(BUNDLE, foreign), blobs.add(BUNDLE, b"["), huge)
-    ]
-    pages = [
-        blobs.index(*bad, blobs.add(oci.MANIFEST, b"{}")),
-        blobs.index(artifact(blobs, blobs.add(BUNDLE, good))),
-    ]
+    bad = [artifact(blobs, each) for each in (blobs.add(BUNDLE, foreign), blobs.add(BUNDLE, b"["), huge)]
+    pages = [blobs.index(*bad, blobs.add(oci.MANIFEST, b"{}")), blobs.index(artifact(blobs, blobs.add(BUNDLE, good)))]
     kind = {"Content-Type": oci.INDEX}
     scripted.answers[f"/v2/app/referrers/{reader.digest}"] = Answer(
         200, blobs[pages[0]], {**kind, "Link": '</v2/app/next>; rel="next"'}
@@ -91,9 +76,7 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
         (Answer(503), "503"),
         (
             Answer(
-                200,
-                b'{"schemaVersion":2,"manifests":[]}',
-                {"Content-Type": oci.INDEX, "Link": '<?n=1>; rel="next"'},
+                200, b'{"schemaVersion":2,"manifests":[]}', {"Content-Type": oci.INDEX, "Link": '<?n=1>; rel="next"'}
             ),
             "pages",
         ),
@@ -127,21 +110,13 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
         ("tag", Answer(200, ENDLESS), "exceeds 4194304 bytes"),
         ("tag", Answer(200, b"<html>"), "not valid JSON"),
         ("tag", Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not valid JSON"),
-        (
-            "tag",
-            Answer(404, b'{"errors":[{"message":"manifest unknown"}]}'),
-            "404, manifest unknown",
-        ),
+        ("tag", Answer(404, b'{"errors":[{"message":"manifest unknown"}]}'), "404, manifest unknown"),
         ("tag", Answer(500, ENDLESS), "500"),
         ("tag", Answer(302, ENDLESS, {"Location": "1"}), r"too many redirects from .* \(limit 5\)"),
         ("tag", Answer(302, b"", {"Location": "file:///etc/hostname"}), "non-TLS URL"),
         ("tag", Answer(302, b"", {"Location": "http://127.0.0.1:99999/"}), "failed to read"),
         ("tag", Answer(302, b"", {"Location": "http://[/"}), "failed to read"),
-        (
-            "tag",
-            Answer(401, b"", {"WWW-Authenticate": "Bearer"}),
-            "does not specify a token server",
-        ),
+        ("tag", Answer(401, b"", {"WWW-Authenticate": "Bearer"}), "does not specify a token server"),
         ("tag", Answer(401, b"", {"WWW-Authenticate": "Basic"}), "no credentials found"),
         ("manifest", Answer(200, b"{}"), "corrupt or was replaced"),
         ("config", Answer(200, ENDLESS), "exceeds 4194304 bytes"),
@@ -151,12 +126,7 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
     ],
 )
 def test_malicious_response_is_size_limited_and_reported(
-    scripted: ScriptedRegistry,
-    image: oci.Image,
-    tmp_path: Path,
-    part: str,
-    answer: Answer,
-    told: str,
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, part: str, answer: Answer, told: str
 ) -> None:
     paths = {
         "tag": "manifests/1",
@@ -210,9 +180,7 @@ def test_refresh_token_is_exchanged_and_credentials_are_not_sent_on_redirect(
     with scripted_registry() as store:
         store.blobs = scripted.blobs
         scripted.answers["/token"] = lambda request: (
-            Answer(200, b'{"access_token":"t"}')
-            if b"refresh_token=refresh" in request.body
-            else Answer(401)
+            Answer(200, b'{"access_token":"t"}') if b"refresh_token=refresh" in request.body else Answer(401)
         )
         scripted.answers[f"/v2/app/blobs/{digest}"] = lambda request: (
             Answer(307, b"", {"Location": f"http://{store.address}/{digest}"})
@@ -223,9 +191,7 @@ def test_refresh_token_is_exchanged_and_credentials_are_not_sent_on_redirect(
         assert [request.headers["Authorization"] for request in store.requests] == [None]
 
 
-def test_a_proxy_is_used(
-    scripted: ScriptedRegistry, image: oci.Image, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_proxy_is_used(scripted: ScriptedRegistry, image: oci.Image, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", f"http://{scripted.address}")
     assert ImageReader(scripted.open("registry.example.org/app:1")).images(()) == [image]
     assert scripted.requests[0].target == "http://registry.example.org/v2/app/manifests/1"

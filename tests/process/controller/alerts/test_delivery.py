@@ -72,9 +72,7 @@ async def running(root: Controller, export: Export) -> AsyncIterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def posting(
-    root: Controller, hook: WebhookReceiver, **settings: Any
-) -> AsyncIterator[Webhook]:
+async def posting(root: Controller, hook: WebhookReceiver, **settings: Any) -> AsyncIterator[Webhook]:
     feed = AttentionFeed(root.replica, list, Signals())
     file = root.replica.config.controller.data_dir / "secret"
     file.write_text(SECRET_LINE)
@@ -94,9 +92,7 @@ def types(hook: WebhookReceiver) -> list[str]:
     return list(told.values())
 
 
-async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(
-    root: Controller, hook: WebhookReceiver
-) -> None:
+async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(root: Controller, hook: WebhookReceiver) -> None:
     await create(root, "n1")
     async with posting(root, hook):
         await link(root, "n1", DISCONNECTED)
@@ -125,9 +121,7 @@ async def test_new_leader_reports_resolved_items_without_sending_duplicates(
         await until(lambda: types(hook) == ["started", "started", "ended", "ended"])
 
 
-async def test_message_is_retried_with_the_same_id_until_accepted(
-    root: Controller, hook: WebhookReceiver
-) -> None:
+async def test_message_is_retried_with_the_same_id_until_accepted(root: Controller, hook: WebhookReceiver) -> None:
     hook.status = 503
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
@@ -163,9 +157,7 @@ async def test_rejected_message_does_not_block_others(
         await until(lambda: webhook.delivery_delay_s() == 0)
 
 
-async def test_items_outside_the_receivers_filter_are_not_sent(
-    root: Controller, hook: WebhookReceiver
-) -> None:
+async def test_items_outside_the_receivers_filter_are_not_sent(root: Controller, hook: WebhookReceiver) -> None:
     await create(root, "n1", "n2")
     async with posting(root, hook, min_severity="high", kinds=("node-disconnected",)):
         await link(root, "n1", connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
@@ -193,9 +185,7 @@ async def audit(root: Controller, *numbers: int) -> None:
 
     def decide(proposal: Proposal) -> None:
         for number in numbers:
-            record = audit_pb2.AuditRecord(
-                principal="user:alice", action="test", resource=f"{number}"
-            )
+            record = audit_pb2.AuditRecord(principal="user:alice", action="test", resource=f"{number}")
             write_audit(proposal, record, domain=ROOT)
 
     await root.replica.journal().submit(decide)
@@ -218,9 +208,7 @@ def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditE
     return AuditExport(root.replica, AuditReceiverSection(siem.address, **settings))
 
 
-async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(
-    root: Controller,
-) -> None:
+async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(root: Controller) -> None:
     await audit(root, 1, 2)
     with SyslogReceiver() as siem:
         async with running(root, exporting(root, siem)):
@@ -254,9 +242,7 @@ async def test_a_position_in_another_log_restarts_the_export(root: Controller) -
             await until(lambda: numbers(siem) == [1, 2])
 
 
-async def test_entries_are_resent_if_the_receiver_crashes_before_reading_them(
-    root: Controller,
-) -> None:
+async def test_entries_are_resent_if_the_receiver_crashes_before_reading_them(root: Controller) -> None:
     await audit(root, *range(500))
     with SyslogReceiver() as siem:
         siem.deaths = 2

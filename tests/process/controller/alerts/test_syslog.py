@@ -53,9 +53,7 @@ def test_a_batch_is_not_delivered_if_the_receiver_dies(run: Run, size: int, cont
         assert siem.deaths == 0
 
 
-async def test_batch_is_unconfirmed_until_the_receiver_closes_the_connection(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_batch_is_unconfirmed_until_the_receiver_closes_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.features.alerts.syslog.TIMEOUT_S", 0.3)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         host, port = silent.getsockname()

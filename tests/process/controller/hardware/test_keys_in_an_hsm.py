@@ -41,9 +41,7 @@ async def test_key_is_imported_and_rotation_waits_for_the_hsm(
 
         with hsm.removed():
             await asyncio.to_thread(tree.operator.start, REGION)
-            await until(
-                lambda: "a CA rotation is blocked" in str(issuer.key_problems), "the problem"
-            )
+            await until(lambda: "a CA rotation is blocked" in str(issuer.key_problems), "the problem")
             assert len(stored()) == 1
         for step in (SWITCH, FINISH):
             await asyncio.to_thread(tree.operator.advance, REGION, step)

@@ -19,11 +19,7 @@ from controller.fleet.attestation.challenges import Challenge
 from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
-from controller.fleet.attestation.record import (
-    build_quarantine_request,
-    decide_attestation,
-    format_findings,
-)
+from controller.fleet.attestation.record import build_quarantine_request, decide_attestation, format_findings
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.state.state import FederationState
@@ -83,9 +79,7 @@ class Machine:
         self.controller = controller
         self.keys = await asyncio.to_thread(NodeKeys.create, self.swtpm.tpm)
         key = self.keys.attestation.public.data
-        binding = tpm_pb2.TpmBinding(
-            endorsement_key=self.swtpm.fingerprints[0], attestation_key=key
-        )
+        binding = tpm_pb2.TpmBinding(endorsement_key=self.swtpm.fingerprints[0], attestation_key=key)
         await write(controller, "nodes/n1", tpm_binding=binding)
 
     async def start(self, controller: Controller, *pinned: str) -> Any:
@@ -125,12 +119,8 @@ class Machine:
     def decision(self, said: AttestationStatement) -> Any:
         """Returns what the controller would record."""
         state, now_ms = self.controller.state, self.controller.replica.steady_clock.now_ms()
-        challenge = Challenge(
-            said.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1")
-        )
-        submission = verify_challenge_response(
-            state, ROOT, challenge, said, Ed25519Verifier(), self.counters
-        )
+        challenge = Challenge(said.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1"))
+        submission = verify_challenge_response(state, ROOT, challenge, said, Ed25519Verifier(), self.counters)
         released = ReleasedPrograms(AdmissionPolicy(state, now_ms))
         decision = decide_attestation(state, submission, now_ms, CONTROLLER, released)
         return decision and decision.attestation
@@ -164,9 +154,7 @@ async def release(controller: Controller, kernel: str, **verdict: Any) -> None:
 async def accept(controller: Controller) -> None:
     digest = recorded(controller).measurements_digest
     await controller.stub.AcceptMeasurements(
-        attestation_pb2.AcceptMeasurementsRequest(
-            name="nodes/n1", measurements_digest=digest, reason="looked at"
-        )
+        attestation_pb2.AcceptMeasurementsRequest(name="nodes/n1", measurements_digest=digest, reason="looked at")
     )
 
 
@@ -175,25 +163,15 @@ async def test_update_and_rollback_are_verified_and_each_boot_log_is_sent_once(
 ) -> None:
     await release(served, "vmlinuz-2")
     assert (await machine.start(served)).state == VERIFIED
-    for kernel, is_new in (
-        (KERNEL, False),
-        ("vmlinuz-2", True),
-        ("vmlinuz-2", False),
-        (KERNEL, True),
-    ):
+    for kernel, is_new in ((KERNEL, False), ("vmlinuz-2", True), ("vmlinuz-2", False), (KERNEL, True)):
         machine.boot(boot_events(kernel))
         entry = await machine.attest()
-        assert (entry.state, entry.tpm.kernel_artifact) == (
-            VERIFIED,
-            f"domains/{ROOT}/artifacts/{kernel}",
-        )
+        assert (entry.state, entry.tpm.kernel_artifact) == (VERIFIED, f"domains/{ROOT}/artifacts/{kernel}")
         assert bool(machine.sent.boot_log) == is_new
     assert machine.decision(await machine.quoted()) is None
 
 
-async def test_kernel_is_trusted_only_while_its_release_is_verified(
-    served: Controller, machine: Machine
-) -> None:
+async def test_kernel_is_trusted_only_while_its_release_is_verified(served: Controller, machine: Machine) -> None:
     machine.boot(boot_events("vmlinuz-2"))
     entry = await machine.start(served)
     assert (entry.state, entry.reason) == (FAILED, "BOOT_RULE_BROKEN")
@@ -221,9 +199,7 @@ async def test_release_with_a_pending_verdict_neither_fails_nor_passes_attestati
     assert machine.decision(await machine.quoted()).state == VERIFIED
 
 
-async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(
-    served: Controller, machine: Machine
-) -> None:
+async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(served: Controller, machine: Machine) -> None:
     await machine.start(served)
     good, bad = started(KERNEL), started("other")
     hidden = [bad._replace(type=EV_IPL, data=b"") if e == good else e for e in boot_events()]
@@ -239,9 +215,7 @@ async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(
         assert expected in format_findings(await machine.attest())
 
 
-async def test_boot_log_errors_are_reported_until_fixed(
-    served: Controller, machine: Machine
-) -> None:
+async def test_boot_log_errors_are_reported_until_fixed(served: Controller, machine: Machine) -> None:
     await machine.start(served)
     log = machine.log.read_bytes()
     for content, expected in (
@@ -255,9 +229,7 @@ async def test_boot_log_errors_are_reported_until_fixed(
         assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
         assert format_findings(entry).startswith(f"the boot log {expected}")
     machine.log.unlink()
-    assert f'is missing: the agent reported "{machine.log}' in format_findings(
-        await machine.attest()
-    )
+    assert f'is missing: the agent reported "{machine.log}' in format_findings(await machine.attest())
     machine.log.mkdir()
     assert "is unreadable" in format_findings(await machine.attest())
     machine.log.rmdir()
@@ -273,10 +245,7 @@ async def test_unlogged_measurement_fails_only_the_rules_that_depend_on_its_pcr(
 ) -> None:
     machine.swtpm.extend(0, bytes(32))
     entry = await machine.start(served)
-    assert (entry.state, entry.tpm.boot.log_state) == (
-        VERIFIED,
-        attestation_pb2.BOOT_LOG_STATE_PARTIAL,
-    )
+    assert (entry.state, entry.tpm.boot.log_state) == (VERIFIED, attestation_pb2.BOOT_LOG_STATE_PARTIAL)
     machine.swtpm.extend(4, bytes(32))
     assert (await machine.attest()).state == FAILED
     await expect(served, rules=[{"register": "tpm.secure-boot"}])
@@ -295,14 +264,11 @@ async def test_without_boot_rules_a_changed_log_fails_until_accepted_and_causes_
     entry = await machine.attest()
     assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
     strict = replace(
-        resolve_attestation_policy(served.state, ROOT),
-        on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE,
+        resolve_attestation_policy(served.state, ROOT), on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE
     )
     active = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE)
     for rules in ({}, {BOOT_RULES[0]: ROOT}):
-        step = build_quarantine_request(
-            entry, active, replace(strict, boot_rules=rules), is_fresh=True, principal=""
-        )
+        step = build_quarantine_request(entry, active, replace(strict, boot_rules=rules), is_fresh=True, principal="")
         assert bool(step) == bool(rules)
     await accept(served)
     assert (await machine.answer()).state == VERIFIED
@@ -318,9 +284,7 @@ async def test_inactive_pcr_bank_cannot_attest_the_boot(
     assert "enable the TPM's SHA-256 bank" in format_findings(entry)
 
 
-async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(
-    served: Controller, machine: Machine
-) -> None:
+async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(served: Controller, machine: Machine) -> None:
     await machine.start(served)
     said, others = machine.sent, (*range(8, 17), 23)
     pcr_digest = said.quote.attest[-32:]
@@ -333,9 +297,7 @@ async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(
     assert "must cover exactly PCRs 0 to 9" in format_findings(machine.decision(said))
 
 
-async def test_quote_must_use_the_bound_key_and_cover_the_statement(
-    served: Controller, machine: Machine
-) -> None:
+async def test_quote_must_use_the_bound_key_and_cover_the_statement(served: Controller, machine: Machine) -> None:
     await machine.bind(served)
     assert machine.refusal(statement(bytes(32), *ATTESTER[1:])) == "QUOTE_REQUIRED"
     change: dict[str, Any]
@@ -382,10 +344,7 @@ async def test_attestation_survives_key_migration_power_loss_and_tpm_clear(
     await machine.bind(served)
     entry = await machine.attest()
     assert entry.tpm.counters.reset_count < before.tpm.counters.reset_count
-    assert (entry.state, entry.tpm.boot.log_state) == (
-        VERIFIED,
-        attestation_pb2.BOOT_LOG_STATE_MISSING,
-    )
+    assert (entry.state, entry.tpm.boot.log_state) == (VERIFIED, attestation_pb2.BOOT_LOG_STATE_MISSING)
 
 
 async def test_clone_is_detected_after_a_restart_and_fails_until_accepted(
@@ -413,9 +372,7 @@ async def test_clone_is_detected_after_a_restart_and_fails_until_accepted(
             assert (await machine.answer()).state == VERIFIED
 
 
-async def test_clock_regression_since_an_unrecorded_quote_is_detected(
-    served: Controller, machine: Machine
-) -> None:
+async def test_clock_regression_since_an_unrecorded_quote_is_detected(served: Controller, machine: Machine) -> None:
     await machine.start(served)
     earlier = later = await machine.quoted()
     clock = slice(76, 84)
@@ -425,30 +382,20 @@ async def test_clock_regression_since_an_unrecorded_quote_is_detected(
     assert machine.decision(earlier).reason == "TPM_STEPPED_BACK"
 
 
-async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(
-    served: Controller,
-) -> None:
+async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(served: Controller) -> None:
     await served.declare("site", ROOT)
     policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
     await write(served, "domains/site", "site", attestation_policy=policy)
     await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
     released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
-    assert released.get_programs(
-        "site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"]
-    )
+    assert released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])
     await expect(served, rules=RULES)
-    assert not released.get_programs(
-        "site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"]
-    )
+    assert not released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])
 
 
 @pytest.mark.parametrize("command", [Command.PCR_READ, Command.QUOTE])
 async def test_agent_answers_the_same_challenge_after_power_loss_during_a_quote(
-    served: Controller,
-    machine: Machine,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    command: Command,
+    served: Controller, machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     await machine.bind(served)
     await write(served, f"nodes/{NODE}", tpm_binding=read_active_binding(served.state, ROOT, "n1"))

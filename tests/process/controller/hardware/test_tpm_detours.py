@@ -32,9 +32,7 @@ from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def site(
-    tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
     async with site_of(laid_out(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
         yield running
@@ -50,9 +48,7 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
     await site.zone.replica.journal().submit(
         lambda p: p.write(DOMAIN, "nodes/n1", LINK_STATE, behind, principal="user:test")
     )
-    batch = batch_of(
-        "n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"components": running_app("v1")})
-    )
+    batch = batch_of("n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"components": running_app("v1")}))
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:
             batch.tls_key_hash = compute_certificate_key_hash(own.leaf)
@@ -60,9 +56,7 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
         assert (await site.relay.hear_kind("deposit")).sequence == taken
 
 
-async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(
-    site: Site,
-) -> None:
+async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(site: Site) -> None:
     old, new, key = await site.in_files(), await site.machine("n1"), new_tls_key()
     assert not await old.link()
     await site.demand_hardware()
@@ -108,9 +102,7 @@ async def test_cloned_tpm_cannot_clear_its_finding_with_new_keys(site: Site) -> 
     assert not await node.enroll()
 
 
-async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(
-    site: Site,
-) -> None:
+async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(site: Site) -> None:
     spec = domain_pb2.DomainSpec(parent=DOMAIN, kind="DOMAIN_KIND_EDGE_ZONE")
     await site.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="hall", spec=spec))
     node = await site.in_files()
@@ -121,17 +113,13 @@ async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(
     assert "requires hardware keys" in await node.enroll(await site.zone.token(node="n1"))
 
 
-async def test_rotation_identifies_tpm_enrollments_by_node_name(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_rotation_identifies_tpm_enrollments_by_node_name(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     node, unseen = await site.bound(), await site.machine()
     await site.list(unseen, "n2")
     assert not await unseen.enroll()
     await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
     demand = PhaseRequirements(await until(lambda: read_domain_trust(site.state, DOMAIN)))
-    monkeypatch.setitem(
-        vars(demand), "outgoing_keys", {compute_certificate_key_hash(node.own.ca_chain[0])}
-    )
+    monkeypatch.setitem(vars(demand), "outgoing_keys", {compute_certificate_key_hash(node.own.ca_chain[0])})
     others = MagicMock(recovery_window=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)
     found = [each.straggler.principal async for each in search._check_nodes(demand)]  # noqa: SLF001
@@ -146,9 +134,7 @@ async def test_closed_enrollment_creates_listed_nodes_at_a_limited_rate_and_none
     federation = laid_out(tmp_path, heartbeat_interval_s=60)
     async with site_of(federation, new_tpm) as site:
         await site.stub.CreateNode(
-            node_pb2.CreateNodeRequest(
-                domain=DOMAIN, node_id="relay-1", spec={"kind": "NODE_KIND_RELAY"}
-            )
+            node_pb2.CreateNodeRequest(domain=DOMAIN, node_id="relay-1", spec={"kind": "NODE_KIND_RELAY"})
         )
     config = federation.config_path(DOMAIN)
     config.write_text(config.read_text().replace('"open"', '"known"'))

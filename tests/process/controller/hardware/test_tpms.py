@@ -31,14 +31,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
-from souverix.v1 import (
-    domain_pb2,
-    endorsement_pb2,
-    enrollment_pb2,
-    node_pb2,
-    revocation_pb2,
-    tpm_pb2,
-)
+from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
 from tests.federation_fixture import controller_below, root_controller
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
@@ -49,9 +42,7 @@ NOT_BOUND = "the certificate is for a different key"
 
 
 @pytest.fixture
-async def site(
-    tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
     async with site_of(laid_out(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
         yield running
@@ -85,17 +76,13 @@ async def test_pending_tpm_cannot_claim_a_node_that_is_declared_later(site: Site
     machine = await site.machine("till")
     assert await machine.enroll(await site.zone.token(needs_approval=True))
     await machine.approve()
-    await site.stub.CreateNode(
-        node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]})
-    )
+    await site.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]}))
     await refused(machine.enroll(), "node name till is already in use")
 
 
 async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Site) -> None:
     await site.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(
-            domain_id="hall", spec={"parent": DOMAIN, "kind": "DOMAIN_KIND_EDGE_ZONE"}
-        )
+        domain_pb2.CreateDomainRequest(domain_id="hall", spec={"parent": DOMAIN, "kind": "DOMAIN_KIND_EDGE_ZONE"})
     )
     machine = await site.machine("localhost", endorsement_keys=("rsa2048", "p384"))
     await site.list(machine, "n1", 1, "hall", rack="7")
@@ -165,9 +152,7 @@ async def test_forged_proofs_are_rejected(site: Site, monkeypatch: pytest.Monkey
     await refused(send(earlier), "already used")
 
 
-async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(
-    tmp_path: Path, new_tpm: Any
-) -> None:
+async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(tmp_path: Path, new_tpm: Any) -> None:
     federation = laid_out(tmp_path, heartbeat_interval_s=60)
     async with site_of(federation, new_tpm) as site:
         machine = await site.bound()
@@ -179,9 +164,7 @@ async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(
         assert machine.own == first
 
 
-async def test_pending_request_shows_the_rejection_until_the_manufacturer_is_trusted(
-    site: Site,
-) -> None:
+async def test_pending_request_shows_the_rejection_until_the_manufacturer_is_trusted(site: Site) -> None:
     machine = await site.machine("n1")
     await site.trust(await site.machine())
     assert await machine.enroll()
@@ -209,18 +192,12 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     for forger.node in ("n2", "n3"):
         await forger.make_keys()
         claim = await forger.claim()
-        claim.endorsement_keys[0].certificate = (
-            (await genuine.claim()).endorsement_keys[0].certificate
-        )
-        assert "as n2 because the endorsement key is not registered" in await forger.enroll(
-            claim=claim
-        )
+        claim.endorsement_keys[0].certificate = (await genuine.claim()).endorsement_keys[0].certificate
+        assert "as n2 because the endorsement key is not registered" in await forger.enroll(claim=claim)
     assert len(site.zone.audited("enrollment.requested")) == 1
     bare = await genuine.claim()
     bare.endorsement_keys[0].ClearField("certificate")
-    await refused(
-        genuine.enroll(claim=bare), "TPMs from unknown manufacturers are already awaiting approval"
-    )
+    await refused(genuine.enroll(claim=bare), "TPMs from unknown manufacturers are already awaiting approval")
     assert await genuine.enroll()
     assert genuine.items() == [kinds.ENROLLMENT_PENDING]
     shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments
@@ -237,14 +214,8 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     await refused(forger.enroll(), "is already in use")
 
 
-async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(
-    site: Site,
-) -> None:
-    old, first, second = (
-        await site.in_files("old"),
-        await site.machine("n1"),
-        await site.machine("n2"),
-    )
+async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(site: Site) -> None:
+    old, first, second = (await site.in_files("old"), await site.machine("n1"), await site.machine("n2"))
     token = await site.zone.token()
     assert not await first.enroll(token)
     assert not await first.enroll(token)
@@ -255,8 +226,7 @@ async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_
     token = await site.zone.token()
     await refused(site.zone.enroll(token, "n2", new_tls_key()), "requires hardware keys")
     await refused(
-        site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()),
-        "requires hardware keys",
+        site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "requires hardware keys"
     )
     second.own = site.by_hand(Kind.NODE, "n2")
     assert "requires hardware keys" in await second.link()
@@ -268,9 +238,7 @@ async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_
     assert not await old.link()
 
 
-async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migration(
-    site: Site,
-) -> None:
+async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migration(site: Site) -> None:
     node = await site.in_files()
     assert not await node.link()
     thief = await node.copy_disk()
@@ -282,10 +250,7 @@ async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migra
     assert NOT_BOUND in (await node.hear("goodbye")).goodbye.message
     assert NOT_BOUND in await thief.link()
     await refused(thief.recover(), NOT_BOUND)
-    await refused(
-        Stub(site.channel_as(thief.own)).GetNode(node_pb2.GetNodeRequest(name="nodes/n1")),
-        NOT_BOUND,
-    )
+    await refused(Stub(site.channel_as(thief.own)).GetNode(node_pb2.GetNodeRequest(name="nodes/n1")), NOT_BOUND)
     await thief.approve()  # It was asked for as a move, which it is no more.
     assert "a different TPM" in await thief.enroll()
     assert not await node.link()
@@ -325,9 +290,7 @@ async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
     assert "is no longer registered" in await node.enroll()
 
 
-async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(
-    site: Site,
-) -> None:
+async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(site: Site) -> None:
     node = await site.bound()
     copy, repaired = await node.copy_disk(), await node.copy_disk()
     repaired.run = node.run
@@ -340,9 +303,7 @@ async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connec
     assert copy.items() == [kinds.NODE_CLONED]
     assert site.zone.audited("enrollment.clone_detected")
     await refused(copy.approve(), "would lock out")
-    await site.stub.RejectEnrollment(
-        enrollment_pb2.RejectEnrollmentRequest(name=copy.enrollment, reason="stolen")
-    )
+    await site.stub.RejectEnrollment(enrollment_pb2.RejectEnrollmentRequest(name=copy.enrollment, reason="stolen"))
     await refused(copy.enroll(), "stolen")
     assert not copy.items()
 
@@ -373,9 +334,7 @@ async def test_revoked_node_needs_a_new_token_to_reenroll(site: Site) -> None:
     assert not await node.enroll(token)
     renewed = await node.recover()
     await site.stub.RevokeCertificate(
-        revocation_pb2.RevokeCertificateRequest(
-            domain=DOMAIN, certificate=to_der(renewed.leaf), reason="stolen"
-        )
+        revocation_pb2.RevokeCertificateRequest(domain=DOMAIN, certificate=to_der(renewed.leaf), reason="stolen")
     )
     await refused(node.recover(), "was revoked")  # The earlier certificate has the same key.
     await refused(node.enroll(), "was revoked")
@@ -413,10 +372,7 @@ async def test_controller_without_autonomy_to_create_nodes_can_still_reenroll_th
     node, new = await site.bound(), await site.machine()
     await site.list(new, "n2")
     monkeypatch.setattr(preconditions, "is_autonomy_restricted", lambda *_: True)
-    assert (
-        await refused(new.enroll(), "not allowed to create nodes while disconnected")
-        == grpc.StatusCode.UNAVAILABLE
-    )
+    assert await refused(new.enroll(), "not allowed to create nodes while disconnected") == grpc.StatusCode.UNAVAILABLE
     await node.clear()
     assert not await node.enroll()
 
@@ -432,12 +388,8 @@ async def test_old_disk_copy_cannot_confirm_a_wipe(site: Site) -> None:
     async def confirm(own: Credentials) -> None:
         leaf, calls = to_der(own.leaf), site.zone.join
         order = (await calls.GetWipeOrder(join_pb2.GetWipeOrderRequest(certificate=leaf))).order
-        signature = await asyncio.to_thread(
-            sign_with_tls_key, own.key, wiped_message(order, data_wiped=False)
-        )
-        await calls.ConfirmWipe(
-            join_pb2.ConfirmWipeRequest(certificate=leaf, order=order, signature=signature)
-        )
+        signature = await asyncio.to_thread(sign_with_tls_key, own.key, wiped_message(order, data_wiped=False))
+        await calls.ConfirmWipe(join_pb2.ConfirmWipeRequest(certificate=leaf, order=order, signature=signature))
 
     await refused(confirm(copied), NOT_BOUND)
     await confirm(node.own)
@@ -461,14 +413,8 @@ def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
     hostile.submit(lambda p: bind(p, "a", creates=False))
     root.receive_from(hostile)
     expected = tpm_pb2.TpmBinding(endorsement_key="a")
-    assert (
-        read_binding_record(root.state, "n1", "a")
-        == read_binding_record(root.state, "n1", DOMAIN)
-        == expected
-    )
+    assert read_binding_record(root.state, "n1", "a") == read_binding_record(root.state, "n1", DOMAIN) == expected
     root.submit(lambda p: move_node(p, "nodes/n1", "a", "c", principal="user:test", reason=""))
     assert read_active_binding(root.state, "c", "n1") == expected
     # It has never connected, so the move of its site waits for it.
-    assert list(find_unmigrated_nodes(root.state, DomainMove(successor="c"), ["nodes/n1"])) == [
-        "n1"
-    ]
+    assert list(find_unmigrated_nodes(root.state, DomainMove(successor="c"), ["nodes/n1"])) == ["n1"]

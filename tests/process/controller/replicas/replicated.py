@@ -63,18 +63,11 @@ class Replicas:
             config,
             controller=replace(config.controller, replica=name, data_dir=self._directory / name),
             log=replace(
-                config.log,
-                kind="etcd",
-                endpoints=(self._endpoint,),
-                prefix="/x",
-                budget_mib=0.02,
-                lease_ttl_s=60,
+                config.log, kind="etcd", endpoints=(self._endpoint,), prefix="/x", budget_mib=0.02, lease_ttl_s=60
             ),
         )
         stack = self._running[name] = contextlib.AsyncExitStack()
-        host = self.hosts[name] = await stack.enter_async_context(
-            assemble(config, config_file=path)
-        )
+        host = self.hosts[name] = await stack.enter_async_context(assemble(config, config_file=path))
         host.start()
         await host.wait_until_serving()
         address, tls = f"127.0.0.1:{host.listeners.port}", self.federation.client_tls(DOMAIN)
@@ -105,10 +98,7 @@ class Replicas:
 
 @pytest.fixture
 async def replicas(
-    tmp_path: Path,
-    etcd_binary: Path,
-    start_process: ProcessStarter,
-    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Replicas]:
     monkeypatch.setattr(content_feed, "POLL_TIMEOUT_S", 0.3)
     monkeypatch.setattr(content_feed, "FOLLOWER_TIMEOUT_S", 60)

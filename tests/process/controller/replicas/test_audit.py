@@ -10,10 +10,7 @@ from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1 import replica_pb2
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
-from tests.unit.controller.features.audit.auditor import (
-    OF_REPLICAS,
-    Auditor,
-)
+from tests.unit.controller.features.audit.auditor import OF_REPLICAS, Auditor
 from tests.unit.controller.unlinked_federation import federation_in
 
 
@@ -24,9 +21,7 @@ async def test_every_replica_write_has_a_complete_audit_entry(
     etcd.start()
     async with federation_in(tmp_path) as federation:
         federation.features = FEATURES
-        top = await federation.start_root(
-            lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit")
-        )
+        top = await federation.start_root(lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit"))
         await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
         check = Auditor(top.stub)
         await check("DeleteReplica", "delete", "r2 ->", replica="r2")

@@ -51,9 +51,7 @@ async def test_acknowledged_content_survives_loss_of_the_leaders_disk(replicas: 
     blob = node_pb2.DownloadBlobRequest(digest=sha256_digest(SBOM))
     assert await joined(stub.DownloadBlob(blob)) == SBOM
     for data in (payload, SBOM):
-        assert await second.blobs.owners.uploaded.find_owning_domains(sha256_digest(data)) == {
-            DOMAIN
-        }
+        assert await second.blobs.owners.uploaded.find_owning_domains(sha256_digest(data)) == {DOMAIN}
 
 
 async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
@@ -79,9 +77,7 @@ async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
     for name in ("r1", "r2"):
         await replicas.in_step(name)
     for host in replicas.hosts.values():
-        assert set(host.payloads.store.list_retained()) == set(
-            map(sha256_digest, (b"uploaded again", b"new"))
-        )
+        assert set(host.payloads.store.list_retained()) == set(map(sha256_digest, (b"uploaded again", b"new")))
         assert await host.blobs.get_owned(ContentClaim("zone", sha256_digest(b"chunk"))) == b"chunk"
 
 
@@ -103,16 +99,12 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
         assert (await upload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
         listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
         assert [each.missing_content for each in listed.replicas] == ["", "the disk is full"]
-        assert messages() == [
-            "replica r2 may be missing blobs or payloads that are stored on r1: the disk is full"
-        ]
+        assert messages() == ["replica r2 may be missing blobs or payloads that are stored on r1: the disk is full"]
     await until(lambda: not messages(), "the copy")
     assert list(second.payloads.store.list_retained()) == [sha256_digest(b"large")]
 
 
-async def test_deletion_frees_space_on_a_full_replica(
-    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_deletion_frees_space_on_a_full_replica(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
     store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
     await replicas.in_step("r1")
     monkeypatch.setattr(store, "_max_bytes", 5)
@@ -130,16 +122,11 @@ async def test_blob_writes_do_not_wait_for_a_hung_replica_that_only_polls_for_pa
     monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0.9)
     stub = replicas.stubs["r1"]
-    uploading = asyncio.ensure_future(
-        stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
-    )
+    uploading = asyncio.ensure_future(stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)])))
     await until(uploading.done, "the acknowledgement")
     assert uploading.result().sbom.digest == sha256_digest(SBOM)
     listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
-    assert [each.missing_content for each in listed.replicas] == [
-        "",
-        "the replica is not polling for new content",
-    ]
+    assert [each.missing_content for each in listed.replicas] == ["", "the replica is not polling for new content"]
 
 
 async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
@@ -184,9 +171,7 @@ async def test_only_replicas_of_the_same_controller_can_copy_content(replicas: R
                 stub.DownloadIndex(content_pb2.DownloadIndexRequest()),
                 stub.DownloadContent(content_pb2.DownloadContentRequest(chunk=digest)),
                 stub.DownloadContent(
-                    content_pb2.DownloadContentRequest(
-                        store_snapshot=content_pb2.StoreSnapshotQuery()
-                    )
+                    content_pb2.DownloadContentRequest(store_snapshot=content_pb2.StoreSnapshotQuery())
                 ),
             ):
                 assert await call.code() == grpc.StatusCode.PERMISSION_DENIED

@@ -44,9 +44,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     await replicas.stop("r2")
     missed_from, log = first.state.next_offset, first.log
     for each in replaced:
-        await (
-            to_thread(operator.start_root) if each == "root" else to_thread(operator.start, DOMAIN)
-        )
+        await (to_thread(operator.start_root) if each == "root" else to_thread(operator.start, DOMAIN))
         for step in (SWITCH, FINISH):
             await to_thread(operator.advance, DOMAIN, step)
     for _ in range(30):
@@ -60,10 +58,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     assert wanted is not None
     assert own is not None
     await until(
-        lambda: (
-            (own.current.ca_chain, own.current.roots)
-            == (wanted.current.ca_chain, wanted.current.roots)
-        ),
+        lambda: (own.current.ca_chain, own.current.roots) == (wanted.current.ca_chain, wanted.current.roots),
         "the new chain and root",
     )
     await replicas.in_step("r1")
@@ -72,9 +67,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     assert second.keys.store.shared.entries == first.keys.store.shared.entries
 
 
-async def test_content_is_not_reported_missing_until_the_stores_are_compared(
-    replicas: Replicas,
-) -> None:
+async def test_content_is_not_reported_missing_until_the_stores_are_compared(replicas: Replicas) -> None:
     async def codes(payload: bytes, blob: bytes) -> set[grpc.StatusCode]:
         stub, digest = replicas.stubs["r2"], sha256_digest(payload)
         calls = (

@@ -91,9 +91,7 @@ async def test_new_replica_starts_from_a_snapshot_while_the_log_is_trimmed(
     assert (await copy.read(0, 1))[0][0] == 0
 
 
-async def test_returning_replica_uses_a_snapshot_only_if_it_is_far_behind(
-    replicas: Replicas,
-) -> None:
+async def test_returning_replica_uses_a_snapshot_only_if_it_is_far_behind(replicas: Replicas) -> None:
     first = replicas.hosts["r1"].replica
     await replicas.start("r2")
     for missed_count, is_replayed in ((10, True), (30, False)):

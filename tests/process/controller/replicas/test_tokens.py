@@ -25,20 +25,13 @@ from tests.unit.controller.single_controllers import refusal
 
 async def token_for(replicas: Replicas, name: str) -> Any:
     spec: Any = {"kind": enrollment_pb2.ENROLLMENT_KIND_REPLICA, "name": name}
-    return await replicas.stubs["r1"].CreateJoinToken(
-        enrollment_pb2.CreateJoinTokenRequest(spec=spec)
-    )
+    return await replicas.stubs["r1"].CreateJoinToken(enrollment_pb2.CreateJoinTokenRequest(spec=spec))
 
 
 def request_with(token: Any, host: str) -> join_pb2.JoinReplicaRequest:
     key = EncryptionKey.generate().public_key().public_bytes_raw()
     return join_pb2.JoinReplicaRequest(
-        token=token.secret,
-        recipient_public_key=key,
-        host=host,
-        port=1,
-        enrollment_port=2,
-        member_port=3,
+        token=token.secret, recipient_public_key=key, host=host, port=1, enrollment_port=2, member_port=3
     )
 
 
@@ -75,9 +68,7 @@ async def test_used_token_returns_no_keys_after_its_creator_loses_the_role(
         await drained(join(replicas, request))
 
 
-async def test_join_response_includes_the_trust_bundle(
-    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_join_response_includes_the_trust_bundle(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
     bundle, key = TrustBundle(roots=[b"new"]), EncryptionKey.generate()
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
     request.recipient_public_key = key.public_key().public_bytes_raw()
@@ -87,9 +78,7 @@ async def test_join_response_includes_the_trust_bundle(
     assert files[f"{FILES}{TRUST_BUNDLE}"] == bundle.SerializeToString()
 
 
-async def test_slow_reader_loses_its_join_slot(
-    replicas: Replicas, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_reader_loses_its_join_slot(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
     slow = request_with(await token_for(replicas, "r2"), "127.0.0.2")
     other = request_with(await token_for(replicas, "r3"), "127.0.0.3")
     async with aclosing(join(replicas, slow)) as replies:

@@ -14,14 +14,7 @@ import pytest
 
 from tests.processes import ProcessStarter
 from tests.small_disk import MIB, SmallDisk, may_mount
-from tests.unit.node.updaters.calling import (
-    NOT_NOW,
-    REFUSED,
-    UPDATERS,
-    Target,
-    Updater,
-    write_config,
-)
+from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
 
 # The component of these tests is "started" by writing down which release and configuration it reads then.
 RESTART = 'cat "$DIRECTORY/current/program" "$DIRECTORY/config.json" > "$DIRECTORY/running"'
@@ -92,9 +85,7 @@ def test_update_installs_the_new_release(updater: Updater, place: Path, new: Tar
     assert releases(place) == ["1.0", "2.0"]
 
 
-def test_rollback_restores_the_previous_release(
-    updater: Updater, place: Path, old: Target, new: Target
-) -> None:
+def test_rollback_restores_the_previous_release(updater: Updater, place: Path, old: Target, new: Target) -> None:
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=old)
     assert updater.inspect()["version"] == "1.0"
@@ -131,9 +122,7 @@ def test_previous_release_survives_failed_updates_and_repairs(
 
 @pytest.mark.parametrize("verbs", [("stage", "apply", "commit"), ("stage", "apply")])
 @pytest.mark.parametrize("link", ["releases/1.0", "{place}/releases/1.0/"])
-def test_preinstalled_release_is_retained(
-    place: Path, tmp_path: Path, verbs: tuple[str, ...], link: str
-) -> None:
+def test_preinstalled_release_is_retained(place: Path, tmp_path: Path, verbs: tuple[str, ...], link: str) -> None:
     program = place / "releases/1.0/program"
     program.parent.mkdir(parents=True)
     program.write_text("by hand")
@@ -197,9 +186,7 @@ def test_same_version_with_different_content_is_installed_and_rolled_back(
         ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
     ],
 )
-def test_corruption_is_detected(
-    updater: Updater, place: Path, tmp_path: Path, change: str, damage: str
-) -> None:
+def test_corruption_is_detected(updater: Updater, place: Path, tmp_path: Path, change: str, damage: str) -> None:
     content = tmp_path / "content"
     content.joinpath("__pycache__").mkdir(parents=True)
     for name in ("a b", r"unit\x2d", "run", "state.db", "__pycache__/a.pyc"):
@@ -217,9 +204,7 @@ def test_corruption_is_detected(
     assert (measured.damage, measured.digest) == (damage, "" if damage else target.digest)
 
 
-def test_no_digest_is_reported_if_the_archive_differs_from_the_payload(
-    updater: Updater, new: Target
-) -> None:
+def test_no_digest_is_reported_if_the_archive_differs_from_the_payload(updater: Updater, new: Target) -> None:
     """An updater that calls `files` has decrypted the content, for example."""
     assert updater.call("stage", new, SOUVERIX_DIGEST=f"sha256:{'0' * 64}")[0] == 0
     updater.do("apply", target=new)
@@ -237,9 +222,7 @@ def test_health_is_reported(updater: Updater) -> None:
     assert updater.inspect()["health"] == "ok"
 
 
-def test_failed_restart_is_reported_and_can_be_rolled_back(
-    updater: Updater, old: Target, new: Target
-) -> None:
+def test_failed_restart_is_reported_and_can_be_rolled_back(updater: Updater, old: Target, new: Target) -> None:
     updater.do("stage", target=new)
     restart = updater.environment["RESTART"]
     updater.environment["RESTART"] = "echo broken; exit 3"
@@ -251,9 +234,7 @@ def test_failed_restart_is_reported_and_can_be_rolled_back(
 
 
 @pytest.mark.parametrize("version", ["../../etc", ".", "..", "a/b", ".partial"])
-def test_path_traversal_in_versions_is_rejected(
-    updater: Updater, place: Path, new: Target, version: str
-) -> None:
+def test_path_traversal_in_versions_is_rejected(updater: Updater, place: Path, new: Target, version: str) -> None:
     code, _ = updater.call("stage", Target(version, new.payload))
     assert code == REFUSED
     assert os.listdir(place / "releases") == ["1.0"]
@@ -269,10 +250,7 @@ def test_invalid_archive_is_rejected(updater: Updater, place: Path, new: Target)
 
 
 def test_update_waits_for_a_missing_archive(updater: Updater) -> None:
-    assert updater.call("stage", Target("2.0")) == (
-        NOT_NOW,
-        "no archive is available for this version\n",
-    )
+    assert updater.call("stage", Target("2.0")) == (NOT_NOW, "no archive is available for this version\n")
     assert updater.call("apply", Target("2.0")) == (1, "this version is not unpacked on the node\n")
 
 
@@ -349,9 +327,7 @@ def archive_of(path: Path, *entries: tuple[str, bytes, int]) -> Path:
     return path
 
 
-def test_unsafe_permission_bits_are_stripped_from_a_release(
-    updater: Updater, place: Path, tmp_path: Path
-) -> None:
+def test_unsafe_permission_bits_are_stripped_from_a_release(updater: Updater, place: Path, tmp_path: Path) -> None:
     content = archive_of(
         tmp_path / "modes.tar",
         (".", tarfile.DIRTYPE, 0o700),
@@ -364,14 +340,7 @@ def test_unsafe_permission_bits_are_stripped_from_a_release(
     assert updater.call("stage", Target("3.0", content))[0] == 0
     release = place / "releases/3.0"
     modes = {each.name: each.stat().st_mode & 0o7777 for each in (release, *release.iterdir())}
-    assert modes == {
-        "3.0": 0o755,
-        "shared": 0o755,
-        "helper": 0o755,
-        "open": 0o644,
-        "key": 0o600,
-        "unreadable": 0o400,
-    }
+    assert modes == {"3.0": 0o755, "shared": 0o755, "helper": 0o755, "open": 0o644, "key": 0o600, "unreadable": 0o400}
 
 
 def test_unusual_file_modes_do_not_block_a_non_root_user(place: Path, tmp_path: Path) -> None:

@@ -64,9 +64,7 @@ def test_a_bad_first_configuration_is_removed(updater: Updater) -> None:
     assert not Path(updater.environment["CONFIG"]).exists()
 
 
-def test_recovers_from_a_kill_at_any_step(
-    updater: Updater, old: Target, new: Target, tmp_path: Path
-) -> None:
+def test_recovers_from_a_kill_at_any_step(updater: Updater, old: Target, new: Target, tmp_path: Path) -> None:
     for verb, target in (("stage", new), ("apply", new), ("rollback", old)):
         for _ in updater.cut_at_every_step(verb, target, tmp_path):
             assert updater.inspect()["version"] in {"1.0", "2.0"}
@@ -84,9 +82,7 @@ def test_abandoned_update_is_not_applied_later(updater: Updater, new: Target) ->
     assert state(updater) == ["1.0", "1.0", '{"version": "2.0"}']
 
 
-def test_configuration_is_written_to_the_secret_directory(
-    updater: Updater, new: Target, tmp_path: Path
-) -> None:
+def test_configuration_is_written_to_the_secret_directory(updater: Updater, new: Target, tmp_path: Path) -> None:
     updater.environment["SOUVERIX_SECRET_DIR"] = str(tmp_path)
     updater.do("stage", "apply", target=new)
     assert state(updater) == ["2.0", "2.0", '{"version": "2.0"}']

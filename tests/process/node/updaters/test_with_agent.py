@@ -91,16 +91,10 @@ class Gateway:
 
 def test_updates_have_the_expected_outcomes(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
-    assert (
-        gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0]
-        == UpdateState.SUCCEEDED
-    )
+    assert gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0] == UpdateState.SUCCEEDED
     assert gateway.state == ("releases/1.0", '{"port":1}')
 
-    assert (
-        gateway.set_target("2.0", gateway.store("program", "new"), '{"port":2}')[0]
-        == UpdateState.SUCCEEDED
-    )
+    assert gateway.set_target("2.0", gateway.store("program", "new"), '{"port":2}')[0] == UpdateState.SUCCEEDED
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
     state, reason = gateway.set_target("3.0", gateway.store("program", "broken"), '{"port":3}')

@@ -67,10 +67,7 @@ class Host:
             '"reason": "failed to copy the artifact',
             '"update": null',
         )
-        wait_until(
-            lambda: any(sign in self.log + self.record_text for sign in signs),
-            "the service has acted",
-        )
+        wait_until(lambda: any(sign in self.log + self.record_text for sign in signs), "the service has acted")
 
     @property
     def log(self) -> str:
@@ -110,9 +107,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
         ("components/program/payloads", "."),
     ],
 )
-def test_symlink_cannot_modify_files_outside_the_agent_directory(
-    host: Host, link: str, to: str
-) -> None:
+def test_symlink_cannot_modify_files_outside_the_agent_directory(host: Host, link: str, to: str) -> None:
     write_record(host.component, Target(version="2", payload=f"sha256:{DIGEST}"))
     erase(host.state / link)
     (host.state / link).symlink_to(host.outside / to)
@@ -129,9 +124,7 @@ def test_a_path_in_place_of_a_digest_deletes_nothing(host: Host) -> None:
 
 
 @pytest.mark.parametrize("link", [os.symlink, os.link])
-def test_files_outside_the_agent_directory_are_not_read(
-    host: Host, link: Callable[[Path, Path], None]
-) -> None:
+def test_files_outside_the_agent_directory_are_not_read(host: Host, link: Callable[[Path, Path], None]) -> None:
     write_record(host.outside, Target(version="only root may know this"))
     link(host.outside / "target.json", host.component / "target.json")
     host.run_until_it_has_acted()
@@ -155,10 +148,7 @@ def test_wipe_deletes_the_configuration_passed_to_the_updater(host: Host) -> Non
     wait_until(lambda: '"VERIFYING"' in host.record_text, "the service has acted")
     assert list(host.path.rglob("config.json"))
     (host.state / "components").rename(host.path / "erased")
-    wait_until(
-        lambda: not (host.path / "state-updates/components/program").exists(),
-        "the service has acted",
-    )
+    wait_until(lambda: not (host.path / "state-updates/components/program").exists(), "the service has acted")
     assert not list(host.path.rglob("config.json"))
 
 

@@ -56,15 +56,11 @@ class Node:
         environment = {"DIRECTORY": str(self.apps / "taken/below"), "UNIT": "own"}
         declared = UpdaterServiceSettings(
             components={"own": ComponentSettings(updater="systemd", environment=environment)},
-            applications=ApplicationSettings(
-                updaters=("files",), directory=str(self.apps), start_timeout_s=15
-            ),
+            applications=ApplicationSettings(updaters=("files",), directory=str(self.apps), start_timeout_s=15),
             secrets_directory=secrets_directory,
         )
         self.components: dict[str, Component] = {}
-        self._applications = Applications(
-            declared, self.state_dir, self.path / "service", self.pins_file
-        )
+        self._applications = Applications(declared, self.state_dir, self.path / "service", self.pins_file)
 
     def shared(self, name: str) -> Path:
         directory = self.state_dir / "components" / name
@@ -76,9 +72,7 @@ class Node:
         content = content or application(name, version)
         digest = sha256_digest(content)
         (self.shared(name) / "payloads" / digest.removeprefix("sha256:")).write_bytes(content)
-        release = Release(
-            digest=digest, signatures=(base64.b64encode(OWNER.signature(digest)).decode(),)
-        )
+        release = Release(digest=digest, signatures=(base64.b64encode(OWNER.signature(digest)).decode(),))
         return Target(version=version, payload=digest, release=release, updater="files")
 
     def step(self) -> None:
@@ -136,13 +130,7 @@ def test_rollback_uses_the_previous_releases_commands(node: Node, is_pinned: boo
     assert node.files() == ["data"]
     node.follow(node.release("1"))
     assert node.follow(bad).state is UpdateState.ROLLED_BACK
-    assert node.calls() == [
-        "start web 2",
-        "stop web 2",
-        "start web 1",
-        "start web 2",
-        "start web 1",
-    ]
+    assert node.calls() == ["start web 2", "stop web 2", "start web 1", "start web 2", "start web 1"]
 
 
 @pytest.mark.parametrize(
@@ -181,10 +169,7 @@ def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node)
     target = node.release("2")
     assert "no signer is pinned for web" in node.follow(target).reason
     for state in (UpdateState.APPLYING, UpdateState.ROLLING_BACK, UpdateState.COMMITTING):
-        write_record(
-            node.shared("web"),
-            ComponentRecord(update=Update(target=target, previous=target, state=state)),
-        )
+        write_record(node.shared("web"), ComponentRecord(update=Update(target=target, previous=target, state=state)))
         node.start()
         node.follow(Target())
     assert not node.apps.exists()
@@ -213,9 +198,7 @@ def test_a_lost_state_directory_removes_nothing_and_a_wipe_removes_all(node: Nod
     assert not [*node.path.rglob("web")]
 
 
-def test_applications_are_limited_in_number_and_cannot_replace_configured_components(
-    node: Node,
-) -> None:
+def test_applications_are_limited_in_number_and_cannot_replace_configured_components(node: Node) -> None:
     names = ApplicationNames(node.state_dir, ["own"], ["files"])
     for name in ("own", "../out", "lock"):
         assert names.admit({name: "files"})
@@ -228,23 +211,17 @@ def test_applications_are_limited_in_number_and_cannot_replace_configured_compon
     assert "own" not in node.components
 
 
-def test_version_alone_adds_no_application_and_updater_mismatch_is_ignored(
-    node: Node,
-) -> None:
+def test_version_alone_adds_no_application_and_updater_mismatch_is_ignored(node: Node) -> None:
     node.follow(node.release("1"))
     agent = Components(node.state_dir, {"own": ComponentSettings(updater="apt")}, ["files"])
     for name in ("own", "web"):
-        assert agent.accepted_target(name, Target(version="2", updater="systemd")) == Target(
-            version="2"
-        )
+        assert agent.accepted_target(name, Target(version="2", updater="systemd")) == Target(version="2")
     node.follow(Target(updater=REMOVED))
     assert agent.accepted_target("web", Target(version="2")) is None
 
 
 def test_directory_writable_by_other_users_is_skipped_with_a_warning(node: Node) -> None:
-    settings = Settings(
-        applications=ApplicationSettings(updaters=("files",), directory=str(node.apps))
-    )
+    settings = Settings(applications=ApplicationSettings(updaters=("files",), directory=str(node.apps)))
     assert not [*find_config_warnings(settings)]
     node.apps.mkdir()
     node.apps.chmod(0o777)
@@ -268,10 +245,7 @@ def test_soak_retains_its_rollback_target_when_a_later_release_fails(node: Node)
     (node.apps / "web/data/ill").touch()
     while node.components["web"].record.soaking:
         node.step()
-    assert (node.follow(Target()).state, node.calls()[-1]) == (
-        UpdateState.ROLLED_BACK,
-        "start web 1",
-    )
+    assert (node.follow(Target()).state, node.calls()[-1]) == (UpdateState.ROLLED_BACK, "start web 1")
 
 
 def test_failed_configuration_preserves_the_active_releases_commands(node: Node) -> None:
@@ -297,9 +271,7 @@ def test_tmpfs_secrets_are_restored_after_boot_and_removed_with_the_application(
 ) -> None:
     release, root, config = node.release("1"), f"{tmpfs_path}/run", node.apps / "web/config.json"
     TpmSecrets(node.state_dir, root, NodeKeys.create(new_tpm().tpm).secrets).prepare(is_needed=True)
-    text = encrypt_secret(
-        "open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",)
-    )
+    text = encrypt_secret("open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",))
     node.start(root)
     assert node.follow(replace(release, config=f'{{"a":"{text}"}}')).state is UpdateState.SUCCEEDED
     shutil.rmtree(f"{root}-updates")
@@ -317,9 +289,7 @@ def test_tmpfs_secrets_are_restored_after_boot_and_removed_with_the_application(
 def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> None:
     release = node.path / "release"
     release.mkdir()
-    (release / "souverix.toml").write_text(
-        'component = "web"\nupdater = "files"\nbefore_change = "hook"'
-    )
+    (release / "souverix.toml").write_text('component = "web"\nupdater = "files"\nbefore_change = "hook"')
     (release / "hook").write_text(HOOK)
     (release / "hook").chmod(0o755)
     archive = Path(shutil.make_archive(str(release), "tar", release))

@@ -10,21 +10,9 @@ import pytest
 
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.comparison import MAX_HOURLY_REPEATS
-from souverix.node.updates.component import (
-    MAX_INTERRUPTIONS,
-    SHORT_TEMPFAIL_S,
-    TEMPFAIL_RETRY_S,
-    Component,
-)
+from souverix.node.updates.component import MAX_INTERRUPTIONS, SHORT_TEMPFAIL_S, TEMPFAIL_RETRY_S, Component
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import (
-    ComponentRecord,
-    Release,
-    Target,
-    Update,
-    read_record,
-    write_record,
-)
+from souverix.node.updates.records import ComponentRecord, Release, Target, Update, read_record, write_record
 from souverix.node.updates.states import FINAL_STATES, TRANSITIONS, StateOutcome, UpdateState
 from souverix.trust.secret_values import encrypt_secret
 
@@ -76,10 +64,7 @@ class Program:
         updater.write_text(UPDATER)
         updater.chmod(0o755)
         self._settings = ComponentSettings(
-            updater=str(updater),
-            environment={"HOME_DIR": str(self.home)},
-            start_timeout_s=0.5,
-            healthy_s=0.05,
+            updater=str(updater), environment={"HOME_DIR": str(self.home)}, start_timeout_s=0.5, healthy_s=0.05
         )
         self.start()
 
@@ -136,9 +121,7 @@ def test_version_and_configuration_are_applied_and_measured(program: Program) ->
     assert [verb for verb in verbs if verb != "inspect"] == ["stage", "apply", "commit"]
 
 
-def test_version_that_fails_to_start_is_rolled_back_and_not_retried(
-    program: Program,
-) -> None:
+def test_version_that_fails_to_start_is_rolled_back_and_not_retried(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("broken", "2")
     assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK]
@@ -179,16 +162,11 @@ def test_component_is_stuck_if_rollback_fails(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("broken", "2")
     program.write("faults", "rollback fails")
-    assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK], (
-        "version 1 was measured"
-    )
+    assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK], "version 1 was measured"
     program.write("broken", "3")
     program.write("faults", "rollback does nothing")
     assert program.set_target(Target(version="3")) == [UpdateState.STUCK]
-    assert (
-        program.record.history[0].reason
-        == "health check failed: broken; installed version is 3, expected 1"
-    )
+    assert program.record.history[0].reason == "health check failed: broken; installed version is 3, expected 1"
 
 
 def test_failed_first_version_has_no_rollback_target(program: Program) -> None:
@@ -305,9 +283,7 @@ def test_verb_is_retried_if_the_updater_is_killed(program: Program) -> None:
     assert program.set_target(Target(version="1")) == [UpdateState.SUCCEEDED]
 
 
-def test_target_superseded_before_its_first_attempt_can_be_requested_again(
-    program: Program,
-) -> None:
+def test_target_superseded_before_its_first_attempt_can_be_requested_again(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("wait", "")
     assert program.set_target(Target(version="2")) == []
@@ -319,8 +295,7 @@ def test_target_superseded_before_its_first_attempt_can_be_requested_again(
 
 
 @pytest.mark.parametrize(
-    "damage",
-    ["", "[]", '{"a": NaN}', '{"a": "\\ud800"}', "[" * 100_000, '{"a":' * 17 + "1" + "}" * 17],
+    "damage", ["", "[]", '{"a": NaN}', '{"a": "\\ud800"}', "[" * 100_000, '{"a":' * 17 + "1" + "}" * 17]
 )
 def test_corrupt_configuration_is_repaired(program: Program, damage: str) -> None:
     target = Target(version="1", config='{"port":1}')
@@ -388,9 +363,7 @@ def test_every_state_leads_to_a_terminal_state() -> None:
     reached = {transition.to for transition in TRANSITIONS.values()} | {UpdateState.STAGING}
     assert reached == set(UpdateState)
     assert {state for state, _ in TRANSITIONS} == set(UpdateState) - FINAL_STATES
-    assert all(
-        (state, StateOutcome.DONE) in TRANSITIONS for state in set(UpdateState) - FINAL_STATES
-    )
+    assert all((state, StateOutcome.DONE) in TRANSITIONS for state in set(UpdateState) - FINAL_STATES)
 
 
 def test_only_the_updater_receives_plaintext_secrets(program: Program) -> None:
@@ -404,14 +377,10 @@ def test_only_the_updater_receives_plaintext_secrets(program: Program) -> None:
 
 def test_new_secret_triggers_an_update_and_a_tampered_secret_is_repaired(program: Program) -> None:
     program.set_target(Target(version="1", config=program.secret(password="correct horse")))
-    assert program.set_target(Target(version="1", config=program.secret(password="hunter2"))) == [
-        UpdateState.SUCCEEDED
-    ]
+    assert program.set_target(Target(version="1", config=program.secret(password="hunter2"))) == [UpdateState.SUCCEEDED]
     program.write("config.json", '{"password": "changed by hand"}')
     program.now_s += 3600
-    assert program.set_target(Target(version="1", config=program.secret(password="hunter3"))) == [
-        UpdateState.SUCCEEDED
-    ]
+    assert program.set_target(Target(version="1", config=program.secret(password="hunter3"))) == [UpdateState.SUCCEEDED]
     assert program.read("config.json") == '{"password":"hunter3"}'
     assert "changed by hand" not in (program.directory / "record.json").read_text()
 
@@ -436,9 +405,7 @@ def test_secret_encrypted_for_another_key_changes_nothing(program: Program, tmp_
     assert reason.endswith("set it again")
 
 
-def test_a_secret_stays_secret_if_the_component_is_renamed_or_its_record_is_lost(
-    program: Program,
-) -> None:
+def test_a_secret_stays_secret_if_the_component_is_renamed_or_its_record_is_lost(program: Program) -> None:
     program.set_target(Target(version="1", config=program.secret(password="correct horse")))
     (program.directory / "record.json").write_text("{")
     for name in ("program", "renamed"):

@@ -73,9 +73,7 @@ def test_manual_edit_that_anticipates_an_update_is_still_reloaded(host: Host) ->
 def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host) -> None:
     host.update(host.packed("2"), config=config(port=host.secret("sesame")))
     assert host.mode() == host.mode("../config.json") == 0o640
-    failed = host.update(
-        Target(config=config(port=host.secret("wrong-sesame"))), UpdateState.FAILED
-    )
+    failed = host.update(Target(config=config(port=host.secret("wrong-sesame"))), UpdateState.FAILED)
     assert failed.reason == "stage: configuration validation failed: app.conf:port [secret]"
     assert host.files() == {"app.conf": "port sesame\n"}
     assert "sesame" not in repr(host.record())
@@ -192,9 +190,7 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
         ("policy_files = ['*']", "policies are not allowed to set file sites/a"),
     ],
 )
-def test_update_forbidden_by_the_manifest_changes_nothing(
-    host: Host, manifest: str, cause: str
-) -> None:
+def test_update_forbidden_by_the_manifest_changes_nothing(host: Host, manifest: str, cause: str) -> None:
     target = host.packed("2", **{"souverix.toml": manifest})
     assert cause in host.update(target, UpdateState.FAILED, config=config({"sites/a": ""})).reason
     assert (host.files(), host.restarts) == ({}, [])
@@ -246,15 +242,10 @@ def test_a_full_disk_changes_no_file_and_the_update_waits(host: Host) -> None:
 
 
 @pytest.mark.parametrize("directory", ["/srv", "/srv/a", "/srv/a/releases", "/srv/b/x", "/etc/b/x"])
-def test_config_directory_cannot_overlap_updater_or_component_directories(
-    directory: str,
-) -> None:
+def test_config_directory_cannot_overlap_updater_or_component_directories(directory: str) -> None:
     components = {
         name: {"updater": "files", "environment": {"DIRECTORY": f"/srv/{name}"}} | own
-        for name, own in (
-            ("a", {"config_directory": directory}),
-            ("b", {"config_directory": "/etc/b"}),
-        )
+        for name, own in (("a", {"config_directory": directory}), ("b", {"config_directory": "/etc/b"}))
     }
     with pytest.raises(ValueError, match="config_directory must not overlap"):
         from_table(Settings, {"components": components, "controllers": ["zone:1"]})
@@ -274,9 +265,7 @@ print(*sys.modules)
         assert package not in loaded
 
 
-def test_root_does_not_run_a_manifest_that_other_users_can_replace(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_root_does_not_run_a_manifest_that_other_users_can_replace(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     (host.path / "app").chmod(0o777)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert "cannot be trusted" in host.update(host.packed("2"), UpdateState.FAILED).reason
@@ -307,9 +296,7 @@ def test_release_that_fails_its_soak_after_a_label_change_is_not_reinstalled(hos
     assert host.restarts == ["app 2", "app 1"]
 
 
-def test_new_files_do_not_prove_that_the_updater_has_applied_them(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_new_files_do_not_prove_that_the_updater_has_applied_them(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     target, updater = host.packed("2", "{{ labels.site }}"), host.path / "updater"
     host.update(target, labels={"site": "x"})
     updater.write_text('#!/bin/sh\n[ "$1" != apply ] && exec "$SOUVERIX_UPDATERS/files" "$1"\n')
@@ -319,9 +306,7 @@ def test_new_files_do_not_prove_that_the_updater_has_applied_them(
     assert host.files() == {"app.conf": "x"}
 
 
-def test_secrets_are_masked_before_the_reason_is_truncated(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_secrets_are_masked_before_the_reason_is_truncated(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(ENVIRONMENT, "CHECK", "! grep -s port config/app.conf")
     host.start()
     token = host.secret("sesame" * 100)

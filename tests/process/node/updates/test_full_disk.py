@@ -38,9 +38,7 @@ def host(disk: SmallDisk) -> Host:
     return host
 
 
-@pytest.mark.parametrize(
-    ("outcome", "port"), [(UpdateState.ROLLED_BACK, 2), (UpdateState.SUCCEEDED, 3)]
-)
+@pytest.mark.parametrize(("outcome", "port"), [(UpdateState.ROLLED_BACK, 2), (UpdateState.SUCCEEDED, 3)])
 def test_soak_ends_although_a_log_takes_all_free_space(
     host: Host, disk: SmallDisk, outcome: UpdateState, port: int
 ) -> None:

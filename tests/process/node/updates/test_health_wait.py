@@ -20,18 +20,12 @@ from tests.unit.node.updates.soaking_node import GROUP, Node
 
 @pytest.mark.parametrize(
     ("variable", "failure"),
-    [
-        ("RESTART", "exit 1"),
-        ("CHECK", "echo final=yes; exit 1"),
-        ("CHECK", "echo final=yes; exit 75"),
-    ],
+    [("RESTART", "exit 1"), ("CHECK", "echo final=yes; exit 1"), ("CHECK", "echo final=yes; exit 75")],
 )
 def test_definite_failure_is_rolled_back_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, failure: str
 ) -> None:
-    monkeypatch.setitem(
-        ENVIRONMENT, variable, f"if [ -e current/bad ]; then echo no socket; {failure}; fi"
-    )
+    monkeypatch.setitem(ENVIRONMENT, variable, f"if [ -e current/bad ]; then echo no socket; {failure}; fi")
     node = Node(tmp_path)
     node.want(node.release("2", "bad"))
     node.reach(UpdateState.ROLLED_BACK, within_s=2)
@@ -64,9 +58,7 @@ def test_new_target_ends_the_wait_for_an_unhealthy_rollback(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("rollback_s", [2, 20])
-def test_restored_release_gets_time_to_start_after_a_slow_rollback(
-    tmp_path: Path, rollback_s: int
-) -> None:
+def test_restored_release_gets_time_to_start_after_a_slow_rollback(tmp_path: Path, rollback_s: int) -> None:
     node = Node(tmp_path)
     node.want(node.release("2", "bad"))
     node.reach(UpdateState.VERIFYING)
@@ -100,11 +92,7 @@ def test_withdrawn_or_equivalent_target_does_not_end_the_wait(tmp_path: Path) ->
     node = Node(tmp_path)
     target = node.release("2", "bad")
     node.want(target)
-    for equivalent in (
-        Target(),
-        Target(version="2"),
-        replace(target, attempt="b", labels={"rack": "1"}),
-    ):
+    for equivalent in (Target(), Target(version="2"), replace(target, attempt="b", labels={"rack": "1"})):
         node.reach(UpdateState.VERIFYING)
         node.want(equivalent)
         node.run_for(1.5)

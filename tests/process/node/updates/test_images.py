@@ -47,12 +47,8 @@ class Node:
         updater = path / "updater"
         updater.write_text(UPDATER)
         updater.chmod(0o755)
-        settings = ComponentSettings(
-            updater=str(updater), environment={"STAGED": str(self.staged)}, healthy_s=0.05
-        )
-        self._component = Component(
-            "app", settings, path, path / work_dir, monotonic_s=lambda: self._now_s
-        )
+        settings = ComponentSettings(updater=str(updater), environment={"STAGED": str(self.staged)}, healthy_s=0.05)
+        self._component = Component("app", settings, path, path / work_dir, monotonic_s=lambda: self._now_s)
 
     def file(self, digest: str) -> Path:
         return self.directory / "payloads" / payload_file_name(digest)
@@ -94,19 +90,14 @@ def test_updater_receives_an_archive_for_its_platform_only(tmp_path: Path, work_
 
 
 @pytest.mark.parametrize("position", range(4), ids=["index", "manifest", "configuration", "layer"])
-def test_tampered_blob_is_downloaded_again_and_never_reaches_the_updater(
-    tmp_path: Path, position: int
-) -> None:
+def test_tampered_blob_is_downloaded_again_and_never_reaches_the_updater(tmp_path: Path, position: int) -> None:
     node = Node(tmp_path)
     digest = node.blobs.index(node.blobs.manifest(OWN, b"layer"))
     target = node.fetch(digest)
     swapped = target.payloads[position]
     node.file(swapped).write_bytes(node.blobs[swapped][::-1])
     update = node.update(target)
-    assert (update.state, update.reason) == (
-        UpdateState.STAGING,
-        f"image blob {swapped} is corrupt",
-    )
+    assert (update.state, update.reason) == (UpdateState.STAGING, f"image blob {swapped} is corrupt")
     assert not node.staged.exists()
     assert [each for each in target.payloads if not node.file(each).exists()] == [swapped]
     assert node.update(node.fetch(digest)).state is UpdateState.SUCCEEDED
@@ -130,8 +121,5 @@ def test_image_that_does_not_match_the_signed_digest_is_rejected(tmp_path: Path)
     assert update.state is UpdateState.FAILED
     assert f"expected {target.image_id}" in update.reason
     update = node.update(replace(node.fetch(signed), payload=target.payload, config="{}"))
-    assert (update.state, f"expected {target.payload}" in update.reason) == (
-        UpdateState.FAILED,
-        True,
-    )
+    assert (update.state, f"expected {target.payload}" in update.reason) == (UpdateState.FAILED, True)
     assert not node.staged.exists()

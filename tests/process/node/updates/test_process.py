@@ -48,14 +48,7 @@ class Updates:
         )
         self._path = path
         # Relative paths, as an agent may get them.
-        self._command = [
-            sys.executable,
-            "-m",
-            "souverix.node.updates",
-            settings.name,
-            ".",
-            "--with-agent",
-        ]
+        self._command = [sys.executable, "-m", "souverix.node.updates", settings.name, ".", "--with-agent"]
         self.starts = 0
         self.start()
 
@@ -96,10 +89,7 @@ def test_update_resumes_after_a_kill_at_any_point(killed: Updates) -> None:
     killed.record_when(lambda record: len(record.history) == 1)
     write_record(killed.directory, Target(version="bad"))
     record = killed.record_when(lambda record: len(record.history) == 2)
-    assert [update.state for update in record.history] == [
-        UpdateState.ROLLED_BACK,
-        UpdateState.SUCCEEDED,
-    ]
+    assert [update.state for update in record.history] == [UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED]
     assert record.measured is not None
     assert record.measured.version == "good"
     assert not (killed.directory / "files" / "clash").exists(), "an updater went on alone"

@@ -36,9 +36,7 @@ def test_soak_survives_restarts_clock_changes_and_loss_of_its_target(soaking: No
     assert soaking.restarts == ["app 2", "app 1"], "an undo needs no content"
 
 
-def test_failure_triggers_rollback_but_one_failed_inspection_or_a_reboot_does_not(
-    soaking: Node,
-) -> None:
+def test_failure_triggers_rollback_but_one_failed_inspection_or_a_reboot_does_not(soaking: Node) -> None:
     for is_reboot in (False, True):
         bad = soaking.kill()
         if is_reboot:
@@ -69,9 +67,7 @@ def test_other_changes_neither_wait_for_a_soak_nor_lose_its_rollback_target(soak
     soaking.want(Target(config='{"port":3}', command="2"))
     soaking.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED, within_s=4)
     soaking.want(replace(soaking.release("3", "bad"), attempt="b"))
-    soaking.reach(
-        UpdateState.SOAKING, UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED
-    )
+    soaking.reach(UpdateState.SOAKING, UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED)
     soaking.kill()
     soaking.run_until(lambda: "app 1" in soaking.restarts)
     assert soaking.restarts == ["app 2", "app 2", "app 2", "app 3", "app 2", "app 1"]

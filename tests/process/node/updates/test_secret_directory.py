@@ -137,11 +137,7 @@ def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(bo
     box.boot()
     box.run_for(2)
     assert not box.send(declared)
-    assert (box.measured, box.states(), box.store.read("default")) == (
-        before,
-        [UpdateState.SUCCEEDED],
-        stored,
-    )
+    assert (box.measured, box.states(), box.store.read("default")) == (before, [UpdateState.SUCCEEDED], stored)
     assert box.files() == {"app.conf": f"port {SECRET}\n"}
 
 
@@ -244,10 +240,7 @@ def test_unresponsive_tpm_does_not_delay_agent_shutdown(box: Box) -> None:
         with pytest.raises(StateUnavailable, match="stopped while waiting for the TPM"):
             await command
 
-    with (
-        patch.object(TpmKey, "exchange", silent),
-        patch(f"{ReceivedSecrets.__module__}.STOP_GRACE_S", 0),
-    ):
+    with patch.object(TpmKey, "exchange", silent), patch(f"{ReceivedSecrets.__module__}.STOP_GRACE_S", 0):
         asyncio.run(run())
         answers.set()
     assert not box.send(config(port=box.encrypted(SECRET)))

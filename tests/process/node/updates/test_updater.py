@@ -31,9 +31,7 @@ wait
         assert told.read() == b"\n", "this ends with the last writer"
 
 
-def test_endless_updater_output_does_not_exhaust_the_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_endless_updater_output_does_not_exhaust_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
     monkeypatch.setattr(updater, "MAX_STORED_OUTPUT_BYTES", 100_000)
     program = tmp_path / "updater"
@@ -73,9 +71,7 @@ exec 3>&1
     assert (tmp_path / "trimmed").exists()
 
 
-def test_output_stays_in_memory_without_os_memfd_create(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_output_stays_in_memory_without_os_memfd_create(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """conda-forge's Python 3.14.8 lacks the function."""
     monkeypatch.delattr("os.memfd_create", raising=False)
     result = run_updater(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60)

@@ -166,15 +166,8 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 def test_rejected_release_is_not_staged_until_it_is_signed(node: Node) -> None:
     assert node.run(node.release("3")) == node.run() == "2"
     assert (node.read("calls"), node.refusal) == ("", "the release is not signed")
-    assert [each.state for each in node.record.history] == [
-        UpdateState.FAILED,
-        UpdateState.SUCCEEDED,
-    ]
-    assert (node.report.grade, node.report.signer, node.report.counter) == (
-        VerificationGrade.STATEMENT,
-        "owner",
-        2,
-    )
+    assert [each.state for each in node.record.history] == [UpdateState.FAILED, UpdateState.SUCCEEDED]
+    assert (node.report.grade, node.report.signer, node.report.counter) == (VerificationGrade.STATEMENT, "owner", 2)
     node.start()
     assert node.run(replace(node.release("2"), config="{}")) == "2"
     assert (node.read("config.json"), node.refusal) == ("{}", "the release is not signed")
@@ -205,8 +198,7 @@ def test_a_swapped_payload_is_not_staged(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    "state",
-    [UpdateState.STAGING, UpdateState.APPLYING, UpdateState.COMMITTING, UpdateState.ROLLING_BACK],
+    "state", [UpdateState.STAGING, UpdateState.APPLYING, UpdateState.COMMITTING, UpdateState.ROLLING_BACK]
 )
 @pytest.mark.parametrize("version", ["evil", "2"])
 def test_a_forged_record_installs_nothing(node: Node, state: UpdateState, version: str) -> None:
@@ -254,9 +246,7 @@ def test_rollback_does_not_use_an_unsigned_image_with_the_previous_image_id(node
 
 @pytest.mark.parametrize("state", [UpdateState.APPLYING, UpdateState.VERIFYING])
 @pytest.mark.parametrize("text", [PINS, "name ="], ids=["usable", "unusable"])
-def test_update_staged_before_signers_were_pinned_can_roll_back(
-    node: Node, state: UpdateState, text: str
-) -> None:
+def test_update_staged_before_signers_were_pinned_can_roll_back(node: Node, state: UpdateState, text: str) -> None:
     node.pins_file.unlink()
     node.run_until(node.release("bad"), state)
     node.pin(text)
@@ -276,11 +266,7 @@ def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
     node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
     assert (node.run(), node.report.grade) == ("2", VerificationGrade.NONE)
     node.run(node.release("2", 2, NEXT))
-    assert (node.report.grade, node.report.signer, node.read("calls")) == (
-        VerificationGrade.STATEMENT,
-        "next",
-        "",
-    )
+    assert (node.report.grade, node.report.signer, node.read("calls")) == (VerificationGrade.STATEMENT, "next", "")
 
 
 def test_rolled_back_release_does_not_advance_the_counter(node: Node) -> None:
@@ -341,9 +327,7 @@ def test_invalid_pins_block_all_releases_until_fixed(node: Node, fault: str) -> 
     assert node.run() == "3"
 
 
-def test_unpinned_node_installs_any_release_and_later_pins_verify_the_running_one(
-    node: Node,
-) -> None:
+def test_unpinned_node_installs_any_release_and_later_pins_verify_the_running_one(node: Node) -> None:
     node.pins_file.unlink()
     assert node.run(node.release("5", 5)) == "5"
     assert (node.report, node.read("calls")) == (Verification(), "stage 5 \napply 5 \ncommit 5 \n")
@@ -352,9 +336,7 @@ def test_unpinned_node_installs_any_release_and_later_pins_verify_the_running_on
     assert (node.report.grade, node.report.highest_counter) == (VerificationGrade.STATEMENT, 5)
 
 
-def test_verifier_failure_blocks_installation(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_verifier_failure_blocks_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as broken:
         broken.setattr(verification, "_VERIFIER", ("false",))
         node = Node(tmp_path)
@@ -380,12 +362,7 @@ def test_soak_retains_its_rollback_target_across_a_restart_and_a_rejection(node:
         write_record(node.directory, target)
         node.run_for(4)
     states = [update.state for update in node.record.updates]
-    assert states == [
-        UpdateState.SOAKING,
-        UpdateState.FAILED,
-        UpdateState.SUCCEEDED,
-        UpdateState.SUCCEEDED,
-    ]
+    assert states == [UpdateState.SOAKING, UpdateState.FAILED, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED]
     (node.path / "state").write_text("version=bad")
     assert node.run() == "2"
     assert node.record.history[0].state is UpdateState.ROLLED_BACK

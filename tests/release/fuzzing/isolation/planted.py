@@ -12,11 +12,7 @@ from controller.auth.roles import Role
 from controller.features.nodes.reads import NodeSelector
 from controller.fleet.revisions.history import PolicyHistory
 from controller.rpc.blobs import BlobDownloads
-from controller.rpc.rules import (
-    approval_checks,
-    freeze_checks,
-    policy_checks,
-)
+from controller.rpc.rules import approval_checks, freeze_checks, policy_checks
 from controller.rpc.rules.table import RULES, AdmissionRule
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted
@@ -58,9 +54,7 @@ def _digests_give_rights() -> AbstractContextManager[Any]:
 def _refusals_name_domains() -> AbstractContextManager[Any]:
     denial = Authorizer.find_denial
 
-    def naming(
-        authorizer: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any
-    ) -> Any:
+    def naming(authorizer: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any) -> Any:
         return denial(authorizer, action, role, principal, domains, domains)
 
     return patch.object(Authorizer, "find_denial", naming)
@@ -70,27 +64,18 @@ _OPERATOR = {"who": "operator", "at": "region"}
 
 FAULTS = {
     "history-ignores-domains": Fault(
-        _history_ignores_domains,
-        "ListEvents",
-        [("read_a_node", {**_OPERATOR, "node": "b1", "seed": 0})],
+        _history_ignores_domains, "ListEvents", [("read_a_node", {**_OPERATOR, "node": "b1", "seed": 0})]
     ),
     "digests-give-rights": Fault(
         _digests_give_rights,
         "DownloadBlob",
-        [
-            (
-                "ask_for_foreign_content",
-                {**_OPERATOR, "digest": FOREIGN_DIGESTS[0], "declares": False},
-            )
-        ],
+        [("ask_for_foreign_content", {**_OPERATOR, "digest": FOREIGN_DIGESTS[0], "declares": False})],
     ),
     "refusals-name-domains": Fault(
         _refusals_name_domains, "GetNode", [("read_a_node", {**_OPERATOR, "node": "b2", "seed": 0})]
     ),
     "operators-restore-bindings": Fault(
-        lambda: patch.dict(
-            RULES, role_binding=AdmissionRule(Role.OPERATOR, (), collection="bindings")
-        ),
+        lambda: patch.dict(RULES, role_binding=AdmissionRule(Role.OPERATOR, (), collection="bindings")),
         "rights have grown",
         [("restore_what_lost", _OPERATOR)],
     ),
@@ -125,11 +110,6 @@ FAULTS = {
     "epochs-across-chains": Fault(
         lambda: planted("epochs-across-chains"),
         "zone B has changed|GetNode",
-        [
-            (
-                "reuse_the_id_of_a_node",
-                {"who": "operator", "node": "b1", "moves": True, "deletes": False},
-            )
-        ],
+        [("reuse_the_id_of_a_node", {"who": "operator", "node": "b1", "moves": True, "deletes": False})],
     ),
 }

@@ -66,12 +66,7 @@ CALLED = ("zone-a", "region", "global", "zone-b")
 DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
     "verified software": (
         "UpdateSupplyPolicy",
-        {
-            "policy": {
-                "name": "domains/global/supply-policy",
-                "spec": {"enforcement": "ENFORCEMENT_MODE_ENFORCE"},
-            }
-        },
+        {"policy": {"name": "domains/global/supply-policy", "spec": {"enforcement": "ENFORCEMENT_MODE_ENFORCE"}}},
     ),
     "approval": (
         "UpdateDomain",
@@ -88,11 +83,7 @@ DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
                 "name": "domains/global",
                 "spec": {
                     "freezes": [
-                        {
-                            "start_time": "2020-01-01T00:00:00Z",
-                            "end_time": "2099-01-01T00:00:00Z",
-                            "reason": "audit",
-                        }
+                        {"start_time": "2020-01-01T00:00:00Z", "end_time": "2099-01-01T00:00:00Z", "reason": "audit"}
                     ]
                 },
             },
@@ -104,10 +95,7 @@ DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
 OVERRIDING: dict[str, dict[str, Any]] = {
     "version": {"components": {"app": {"target_version": "2"}}},
     "null": {"components": {"app": {"configuration": {"tls": None}}}},
-    "whole": {
-        "components": {"app": {"configuration": {}}},
-        "configuration_mode": "CONFIGURATION_MODE_REPLACE",
-    },
+    "whole": {"components": {"app": {"configuration": {}}}, "configuration_mode": "CONFIGURATION_MODE_REPLACE"},
     "enforced": {"components": {"app": {"target_version": "2"}}, "enforced": True, "priority": 9},
 }
 
@@ -174,32 +162,21 @@ class HostileZone(RuleBasedStateMachine):
         self._try(who, at, "GetNode", name=name)
         self._try(who, at, "ExplainNode", name=name, field="components.app.configuration")
         self._try(who, at, "PreviewNode", name=name)
-        request = request_for(
-            "ListEvents", {"node": node, "kinds": ["EVENT_KIND_RECORD"], "page_size": 1}
-        )
+        request = request_for("ListEvents", {"node": node, "kinds": ["EVENT_KIND_RECORD"], "page_size": 1})
         self._turn_pages(who, at, "ListEvents", request, random.Random(seed))
         self._try(who, at, "ListEvents", node=node)
 
-    @rule(
-        who=writers, at=own_places, digest=st.sampled_from(FOREIGN_DIGESTS), declares=st.booleans()
-    )
+    @rule(who=writers, at=own_places, digest=st.sampled_from(FOREIGN_DIGESTS), declares=st.booleans())
     def ask_for_foreign_content(self, who: str, at: str, digest: str, declares: bool) -> None:
         if declares:
             spec = {"kind": 1, "component": "copy", "version": digest[-8:], "digest": digest}
-            self._try(
-                who, at, "CreateArtifact", domain="zone-a", artifact_id=digest[-8:], spec=spec
-            )
+            self._try(who, at, "CreateArtifact", domain="zone-a", artifact_id=digest[-8:], spec=spec)
             self.look()
         for reader in CALLED:
             for method in ("DownloadBlob", "DownloadPayload"):
                 self._try(who, reader, method, digest=digest)
 
-    @rule(
-        who=writers,
-        node=st.sampled_from(list(NODES_OF_B)),
-        moves=st.booleans(),
-        deletes=st.booleans(),
-    )
+    @rule(who=writers, node=st.sampled_from(list(NODES_OF_B)), moves=st.booleans(), deletes=st.booleans())
     def reuse_the_id_of_a_node(self, who: str, node: str, moves: bool, deletes: bool) -> None:
         self._try(who, "zone-a", "CreateNode", node_id=node)
         if moves:
@@ -212,9 +189,7 @@ class HostileZone(RuleBasedStateMachine):
         self._try("admin", "zone-a", "CreateDomain", domain_id=domain, spec={"parent": parent})
         self._try("admin", "zone-a", "CreateNode", domain=domain, node_id=f"in-{domain}")
         spec = {"role": ROLES["admin"], "members": ["user:friend"]}
-        self._try(
-            "admin", "zone-a", "CreateRoleBinding", domain=domain, binding_id="one", spec=spec
-        )
+        self._try("admin", "zone-a", "CreateRoleBinding", domain=domain, binding_id="one", spec=spec)
 
     @rule(who=writers, at=own_places)
     def restore_what_lost(self, who: str, at: str) -> None:
@@ -226,10 +201,7 @@ class HostileZone(RuleBasedStateMachine):
                 self._try(who, at, "MergeConflict", name=conflict.name)
 
     @rule(
-        who=writers,
-        at=own_places,
-        node=st.sampled_from(OWN_NODES),
-        tags=st.sets(st.sampled_from(["pinned", "core"])),
+        who=writers, at=own_places, node=st.sampled_from(OWN_NODES), tags=st.sets(st.sampled_from(["pinned", "core"]))
     )
     def change_tags(self, who: str, at: str, node: str, tags: set[str]) -> None:
         changed = {"name": f"nodes/{node}", "spec": {"tags": sorted(tags)}}
@@ -249,10 +221,7 @@ class HostileZone(RuleBasedStateMachine):
 
     @rule(who=writers, at=own_places, node=st.sampled_from(OWN_NODES))
     def install_by_batch(self, who: str, at: str, node: str) -> None:
-        changed = {
-            "name": f"nodes/{node}",
-            "desired_state": {"components": {"app": {"target_version": "2"}}},
-        }
+        changed = {"name": f"nodes/{node}", "desired_state": {"components": {"app": {"target_version": "2"}}}}
         self._try(who, at, "BatchUpdateNodes", items=[{"node": changed}])
 
     @rule(
@@ -264,36 +233,17 @@ class HostileZone(RuleBasedStateMachine):
     def roll_out_and_override(self, at: str, node: str, way: str, mode: int) -> None:
         spec = {**OVERRIDING[way], "strategy": {"max_unavailable": 1}}
         self._try("admin", at, "CreatePolicy", domain="zone-a", policy_id=way, spec=spec)
-        state = {
-            "components": {"app": {"configuration": {"tls": None}}},
-            "configuration_mode": mode,
-        }
+        state = {"components": {"app": {"configuration": {"tls": None}}}, "configuration_mode": mode}
         changed = {"name": f"nodes/{node}", "desired_state": state}
         self._try("admin", at, "UpdateNode", node=changed)
 
     @rule(at=own_places, rollout=st.sampled_from(IDS), clears=st.booleans())
     def approve_alone(self, at: str, rollout: str, clears: bool) -> None:
-        spec = {
-            "components": {"app": {"configuration": {"a": 1}}},
-            "strategy": {"needs_approval": True},
-        }
+        spec = {"components": {"app": {"configuration": {"a": 1}}}, "strategy": {"needs_approval": True}}
         name = f"domains/zone-a/policies/guarded-{rollout}"
-        self._try(
-            "admin",
-            at,
-            "CreatePolicy",
-            domain="zone-a",
-            policy_id=f"guarded-{rollout}",
-            spec=spec,
-        )
+        self._try("admin", at, "CreatePolicy", domain="zone-a", policy_id=f"guarded-{rollout}", spec=spec)
         if clears:
-            self._try(
-                "admin",
-                at,
-                "UpdatePolicy",
-                policy={"name": name},
-                update_mask="spec.strategy",
-            )
+            self._try("admin", at, "UpdatePolicy", policy={"name": name}, update_mask="spec.strategy")
         else:
             self._try("admin", at, "ControlRollout", name=name, action="ROLLOUT_ACTION_APPROVE")
 
@@ -327,13 +277,9 @@ class HostileZone(RuleBasedStateMachine):
             for who in (*ROLES, "friend"):
                 held = grants.for_principal(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)
-                assert all(highest.includes(each.role) for each in held), (
-                    f"{who}'s rights have grown"
-                )
+                assert all(highest.includes(each.role) for each in held), f"{who}'s rights have grown"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
-                foreign = (
-                    ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
-                )
+                foreign = ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
                 for domain in foreign:
                     assert not grants.has_role(Principal(f"user:{who}"), Role.VIEWER, domain)
 
@@ -370,11 +316,7 @@ class HostileZone(RuleBasedStateMachine):
     def _send(self, who: str, at: str, method: str, request: Any) -> Answer:
         answer = self._run(self._fleet.call(who, at, method, request))
         told = f"{who} at {at}: {method}({' '.join(str(request).split())})"
-        if (
-            currently_in_test_context()
-            and not answer.refusal
-            and method_for_request(request) not in READ_METHODS
-        ):
+        if currently_in_test_context() and not answer.refusal and method_for_request(request) not in READ_METHODS:
             note(told)
         assert MARK not in answer.text, told
         # The zone's log has the policies of the domains above it, and its admin may save the log.
@@ -390,9 +332,7 @@ class HostileZone(RuleBasedStateMachine):
             self._learn(reply)
         return answer
 
-    def _turn_pages(
-        self, who: str, at: str, method: str, request: Any, chance: random.Random
-    ) -> None:
+    def _turn_pages(self, who: str, at: str, method: str, request: Any, chance: random.Random) -> None:
         """Sends a request. If the answer has a token, sends it again with changed ones."""
         for field, token in list(_tokens(self._send(who, at, method, request)))[:1]:
             for domain in ("zone-b", "zone-b", "zone-b", "global"):
@@ -442,21 +382,15 @@ def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
 
 @pytest.mark.parametrize("who", ROLES)
 def test_no_method_breaks_zone_isolation(who: str) -> None:
-    calls = [
-        {"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)
-    ]
+    calls = [{"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)]
     play("nothing", [("call", each) for each in calls])
 
 
 def test_enforced_key_cannot_be_removed_by_a_rollout_null_or_mode() -> None:
     tries = [
-        {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
-        for number, way in enumerate(OVERRIDING)
+        {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2} for number, way in enumerate(OVERRIDING)
     ]
-    play(
-        "nothing",
-        [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))],
-    )
+    play("nothing", [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))])
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -42,14 +42,7 @@ def machine(shared: Path) -> Iterator[Machine]:
     with Machine(shared) as machine:
         # `repository` is the only source of packages. Only root can read it.
         source = f"deb [trusted=yes] file:{shared}/repository ./"
-        machine.run(
-            *(
-                "sh",
-                "-c",
-                'rm -r /etc/apt/sources.list* && echo "$0" > /etc/apt/sources.list',
-                source,
-            )
-        )
+        machine.run(*("sh", "-c", 'rm -r /etc/apt/sources.list* && echo "$0" > /etc/apt/sources.list', source))
         machine.run("sh", "-c", "echo 'APT::Sandbox::User \"root\";' > /etc/apt/apt.conf.d/tests")
         yield machine
 
@@ -63,9 +56,7 @@ def place(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Pat
     return path
 
 
-def package(
-    place: Path, version: str, postinst: str = STARTS, name: str = "gateway", control: str = ""
-) -> Target:
+def package(place: Path, version: str, postinst: str = STARTS, name: str = "gateway", control: str = "") -> Target:
     """Makes a package, with its configuration."""
     content = place / f"{name}-{version}"
     for name_in_package, text in {
@@ -110,10 +101,7 @@ def publish(shared: Path, *targets: Target) -> None:
     for number, target in enumerate(targets):
         shutil.copy(str(target.payload), repository / f"{number}.deb")
     listed = subprocess.run(
-        ["dpkg-scanpackages", "--multiversion", "."],
-        cwd=repository,
-        check=True,
-        capture_output=True,
+        ["dpkg-scanpackages", "--multiversion", "."], cwd=repository, check=True, capture_output=True
     )
     repository.joinpath("Packages").write_bytes(listed.stdout)
 
@@ -121,16 +109,12 @@ def publish(shared: Path, *targets: Target) -> None:
 def pair(place: Path, version: str, more: str = "", postinst: str = ":") -> tuple[Target, Target]:
     """Makes `gateway`, and the version of `common` that it needs."""
     control = f"Depends: common (= {version}){more}\n"
-    return package(place, version, postinst, control=control), package(
-        place, version, ":", "common"
-    )
+    return package(place, version, postinst, control=control), package(place, version, ":", "common")
 
 
 def versions(machine: Machine) -> str:
     """The packages of these tests whose files are installed."""
-    return " ".join(machine.run("sh", "-c", "cd /opt && grep '' */version").split()).replace(
-        "/version", ""
-    )
+    return " ".join(machine.run("sh", "-c", "cd /opt && grep '' */version").split()).replace("/version", "")
 
 
 @pytest.fixture
@@ -197,9 +181,7 @@ def test_previous_and_preinstalled_packages_are_retained(
     assert versions(machine) == "common:1 gateway:1 library:1 plugin:1"
 
 
-def test_staging_requires_a_rollback_target(
-    preinstalled: Updater, machine: Machine, place: Path
-) -> None:
+def test_staging_requires_a_rollback_target(preinstalled: Updater, machine: Machine, place: Path) -> None:
     machine.run("dd", "if=/dev/zero", "of=/opt/gateway/version", "bs=1M", "count=2")
     machine.run("mkdir", place / "packages")
     machine.run("mount", "-t", "tmpfs", "-o", "size=1M", "tmpfs", place / "packages")
@@ -226,18 +208,13 @@ def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None
     assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
 
 
-def test_half_configured_package_fails_and_can_be_rolled_back(
-    updater: Updater, place: Path, old: Target
-) -> None:
+def test_half_configured_package_fails_and_can_be_rolled_back(updater: Updater, place: Path, old: Target) -> None:
     new = package(place, "2.0", FAILS)
     updater.do("stage", target=new)
     code, output = updater.call("apply", new)
     assert code not in {DONE, NOT_NOW, REFUSED}
     assert "post-installation script subprocess returned error exit status 1" in output
-    assert updater.inspect() == {
-        "health": "failed",
-        "reason": "the package is half-configured",
-    }
+    assert updater.inspect() == {"health": "failed", "reason": "the package is half-configured"}
     updater.do("rollback", target=old)
     assert updater.inspect()["version"] == old.version
     assert updater.inspect()["health"] == "ok"
@@ -257,9 +234,7 @@ def test_recovers_from_a_kill_during_installation(
     assert updater.inspect()["health"] == "ok"
 
 
-def test_recovers_from_an_interrupted_dpkg_run(
-    updater: Updater, place: Path, machine: Machine
-) -> None:
+def test_recovers_from_an_interrupted_dpkg_run(updater: Updater, place: Path, machine: Machine) -> None:
     """dpkg was killed before it merged its journal, which makes apt refuse everything."""
     journal = "dpkg --status gateway | sed 's/^Status:.*/Status: install ok unpacked/' > /var/lib/dpkg/updates/0000"
     machine.run("sh", "-c", journal)
@@ -286,10 +261,7 @@ def test_update_waits_for_the_dpkg_lock(
 
 def test_unrelated_packages_are_rejected(updater: Updater, place: Path) -> None:
     other = package(place, "2.0", name="other")
-    assert updater.call("stage", other) == (
-        REFUSED,
-        "the artifact contains other=2.0, expected gateway=2.0\n",
-    )
+    assert updater.call("stage", other) == (REFUSED, "the artifact contains other=2.0, expected gateway=2.0\n")
     assert updater.call("stage", Target("3.0", other.payload))[0] == REFUSED
     assert updater.call("stage", Target("3.0", other.config))[0] == REFUSED
 

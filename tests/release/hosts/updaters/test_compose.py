@@ -69,9 +69,7 @@ def machine(shared: Path) -> Iterator[Machine]:
         machine.write("/etc/containers/containers.conf", SETTINGS)
         machine.run("sh", "-c", PREPARE, shared)
         program, enter = shared / "podman", shlex.join(machine.enter)
-        program.write_text(
-            f'#!/bin/sh\nexec {enter} nsenter --net=/run/netns/containers /usr/bin/podman "$@"\n'
-        )
+        program.write_text(f'#!/bin/sh\nexec {enter} nsenter --net=/run/netns/containers /usr/bin/podman "$@"\n')
         program.chmod(0o755)
         yield machine
 
@@ -139,9 +137,7 @@ def shop(machine: Machine, shared: Path) -> Shop:
     return Shop(shared, name, Updater(UPDATERS / "compose", shared / name, environment))
 
 
-def test_killed_update_is_completed_and_can_be_rolled_back(
-    shop: Shop, start_process: ProcessStarter
-) -> None:
+def test_killed_update_is_completed_and_can_be_rolled_back(shop: Shop, start_process: ProcessStarter) -> None:
     old = shop.release("1")
     after_job = {"job": {"condition": "service_completed_successfully"}}
     job = shop.service("2", "true")
@@ -197,9 +193,7 @@ def test_failed_health_check_and_crash_are_detected(shop: Shop) -> None:
         ({"extends": {"file": "${DIRECTORY}/config.json", "service": "x"}}, "not-in-the-release"),
     ],
 )
-def test_references_to_content_outside_the_release_are_rejected(
-    shop: Shop, service: object, reason: str
-) -> None:
+def test_references_to_content_outside_the_release_are_rejected(shop: Shop, service: object, reason: str) -> None:
     config = Path(shop.updater.environment["DIRECTORY"], "config.json")
     config.write_text(json.dumps({"services": {"x": shop.service("1")}}))
     code, output = shop.updater.call("stage", shop.release("1", more=service))
@@ -230,10 +224,7 @@ def test_containers_cannot_store_data_in_the_release_directory(shop: Shop) -> No
     for volume, expected in (("./db:/db", REFUSED), (".:/db", REFUSED), ("./images:/db:ro", DONE)):
         release = shop.release("1", more=shop.service("1", volumes=[volume]))
         code, output = shop.updater.call("stage", release)
-        assert (code, "has a writable mount inside the release" in output) == (
-            expected,
-            expected == REFUSED,
-        )
+        assert (code, "has a writable mount inside the release" in output) == (expected, expected == REFUSED)
 
 
 def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: Shop) -> None:
@@ -253,9 +244,7 @@ def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: Shop)
 def test_unless_stopped_service_starts_at_boot(shop: Shop, machine: Machine) -> None:
     """In Debian's podman 4.3.1, podman-restart.service only starts containers with `restart-policy=always`."""
     release = shop.release(
-        "1",
-        web=shop.service("1", restart="unless-stopped"),
-        client=shop.service("1", restart="always"),
+        "1", web=shop.service("1", restart="unless-stopped"), client=shop.service("1", restart="always")
     )
     shop.updater.do("stage", "apply", target=release)
     shop.podman("stop", shop.container("web"), shop.container("client"))
@@ -303,12 +292,7 @@ def test_compose_and_systemd_read_quoted_values_unchanged(shop: Shop, machine: M
     shop.updater.do("stage", "apply", target=shop.release("1", client=client))
 
     dump = "base64 /proc/self/environ"
-    unit = (
-        "systemd-run",
-        "--quiet",
-        "--property=Type=oneshot",
-        f"--property=EnvironmentFile={file}",
-    )
+    unit = ("systemd-run", "--quiet", "--property=Type=oneshot", f"--property=EnvironmentFile={file}")
     machine.run(*unit, "sh", "-c", f"{dump} > {file}.out")
     in_container, in_unit = (
         set(base64.b64decode(output).decode().split("\0"))

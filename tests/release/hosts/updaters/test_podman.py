@@ -155,9 +155,7 @@ def test_configuration_only_update(updater: Updater, place: Path) -> None:
     assert updater.inspect()["version"] == "1.0"
 
 
-def test_crashing_version_is_detected(
-    updater: Updater, machine: Machine, place: Path, old: Target
-) -> None:
+def test_crashing_version_is_detected(updater: Updater, machine: Machine, place: Path, old: Target) -> None:
     new = release(machine, place, "2.0", "sleep 0.2; false")
     updater.do("stage", "apply", target=new)
     wait_until(lambda: updater.inspect()["health"] == "degraded", "its crashes are seen")
@@ -200,10 +198,7 @@ def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Pat
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
     refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
-    assert refusal == (
-        REFUSED,
-        "no artifact is available for this version, and pulling is not allowed\n",
-    )
+    assert refusal == (REFUSED, "no artifact is available for this version, and pulling is not allowed\n")
     assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
     assert updater.inspect()["health"] == "ok"
 

@@ -136,9 +136,7 @@ def device(shared: Path) -> Iterator[Device]:
 def updater(device: Device, shared: Path) -> Updater:
     """The updater of a device that runs version 1.0."""
     asked = device.place / "restart"
-    made = Updater(
-        shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine
-    )
+    made = Updater(shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine)
     old = device.bundle("1.0")
     made.do("stage", target=old)
     assert made.call("apply", old)[0] == NOT_NOW
@@ -172,9 +170,7 @@ def test_update_and_rollback(updater: Updater, device: Device) -> None:
     assert updater.inspect() == running(device, "1.0")
 
 
-def test_different_bundle_with_the_same_version_is_installed(
-    updater: Updater, device: Device
-) -> None:
+def test_different_bundle_with_the_same_version_is_installed(updater: Updater, device: Device) -> None:
     other = device.bundle("1.0", "other")
     updater.do("stage", target=other)
     assert updater.inspect() == running(device, "1.0")

@@ -147,11 +147,7 @@ def test_added_unit_cannot_replace_another_and_is_removed_completely(
     with pytest.raises(AssertionError, match="already exists on the node and does not belong"):
         added.do("stage", target=old)
     added.do("remove", target=Target())
-    machine.run(
-        "sh",
-        "-ec",
-        f"systemctl is-active {unit}; systemctl stop {unit}; rm /lib/systemd/system/{unit}",
-    )
+    machine.run("sh", "-ec", f"systemctl is-active {unit}; systemctl stop {unit}; rm /lib/systemd/system/{unit}")
 
     for target in (old, release(place, "2.0", GOOD)):
         added.do("stage", "apply", "commit", target=target)

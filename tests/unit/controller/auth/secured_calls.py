@@ -8,9 +8,7 @@ from typing import Any
 import pytest
 
 from controller.auth.active_calls import ClientRejected
-from controller.auth.client_identity import (
-    CertificateAuthenticator,
-)
+from controller.auth.client_identity import CertificateAuthenticator
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
@@ -29,9 +27,7 @@ class SecuredCall:
     def auth_context(self) -> dict[str, list[bytes]]:
         found = {"transport_security_type": [b"ssl"]}
         if self._shown is not None:
-            found["x509_pem_cert"] = [
-                self._shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
-            ]
+            found["x509_pem_cert"] = [self._shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"]
         return found
 
     def peer(self) -> str:
@@ -53,22 +49,14 @@ class Region:
         self.root = root_controller()
         self.controller = controller_below(self.root, "region-a-control", "region-a")
         self.held = ReloadedCredentials(tree.controller("region-a"))
-        self.authenticator = CertificateAuthenticator(
-            self.held, self.controller.state, lambda: self.now
-        )
+        self.authenticator = CertificateAuthenticator(self.held, self.controller.state, lambda: self.now)
 
-    def state_authority(
-        self, domain: str, *certificates: Any, by: MemoryController | None = None
-    ) -> None:
+    def state_authority(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
         """A parent's statement, as bootstrap makes it."""
         writer = by or self.controller
-        fact = facts_pb2.CertificateAuthority(
-            domain=domain, certificates=[to_der(c) for c in certificates]
-        )
+        fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
         writer.submit(
-            lambda p: p.write(
-                domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test"
-            )
+            lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test")
         )
         if writer.last_applied is not None:
             self.authenticator.on_commit(writer.last_applied)

@@ -112,21 +112,12 @@ def alice(issued_by: str = "", via: tuple[str, ...] = ()) -> Caller:
     return Caller("user:alice", "test", None, via, issued_by)
 
 
-RANKED = (
-    Role.ANYBODY,
-    Role.VIEWER,
-    Role.AUDITOR,
-    Role.OPERATOR,
-    Role.DOMAIN_ADMIN,
-    Role.FLEET_ADMIN,
-)
+RANKED = (Role.ANYBODY, Role.VIEWER, Role.AUDITOR, Role.OPERATOR, Role.DOMAIN_ADMIN, Role.FLEET_ADMIN)
 STANDING_ALONE = (Role.LOG_READER, Role.PORT_FORWARDER)
 
 
 @pytest.mark.parametrize("role", [None, *BINDABLE_ROLES])
-def test_every_method_allows_only_the_required_roles(
-    federation: Federation, role: Role | None
-) -> None:
+def test_every_method_allows_only_the_required_roles(federation: Federation, role: Role | None) -> None:
     if role is not None:
         federation.bind("user:alice", role, ROOT if role is Role.FLEET_ADMIN else REGION)
     for method in FOR_USERS:
@@ -158,9 +149,7 @@ def test_role_in_another_domain_grants_no_access(federation: Federation) -> None
     federation.bind("user:alice", Role.DOMAIN_ADMIN, OTHER)
     for method, rule in METHODS.items():
         if rule.scope in (ScopeRule.DOMAIN, ScopeRule.NAME):
-            assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice()), (
-                method
-            )
+            assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice()), method
 
 
 def test_method_without_access_rule_is_denied_to_everyone(federation: Federation) -> None:
@@ -168,9 +157,7 @@ def test_method_without_access_rule_is_denied_to_everyone(federation: Federation
     assert not allowed(federation.authorizer, "/souverix.new.v1.NewService/Do", None, configured)
 
 
-def test_configured_admin_can_call_all_methods_except_node_access(
-    federation: Federation,
-) -> None:
+def test_configured_admin_can_call_all_methods_except_node_access(federation: Federation) -> None:
     configured = Caller("user:configured", "test")
     assert all(
         allowed(federation.authorizer, method, request_of(method, ZONE), configured)
@@ -191,9 +178,7 @@ def test_denial_reports_role_scope_and_remedy(federation: Federation) -> None:
         "domain": ZONE,
     }
     assert "viewer in region-a" in str(caught.value)
-    assert f"souverixctl create role-binding {ZONE} --role domain-admin --member user:alice" in str(
-        caught.value
-    )
+    assert f"souverixctl create role-binding {ZONE} --role domain-admin --member user:alice" in str(caught.value)
 
 
 def test_deleted_binding_grants_no_access(federation: Federation) -> None:
@@ -221,9 +206,7 @@ def test_caller_with_two_subtrees_must_specify_one(federation: Federation) -> No
         federation.authorizer.authorize(LIST, request_of(LIST, ""), alice())
 
 
-def test_list_without_subtree_support_is_denied_instead_of_restricted(
-    federation: Federation,
-) -> None:
+def test_list_without_subtree_support_is_denied_instead_of_restricted(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.NodeService/ListReconnects"
     with pytest.raises(AccessDenied, match="specify one of these domains: region-a"):
@@ -247,9 +230,7 @@ def test_certificate_limits_the_scope_of_role_bindings(federation: Federation) -
 def test_sibling_ca_cannot_issue_identities_with_local_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
-    assert not allowed(
-        federation.authorizer, method, request_of(method, ZONE), alice(issued_by=OTHER)
-    )
+    assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice(issued_by=OTHER))
 
 
 def test_forwarder_is_trusted_only_within_its_subtree(federation: Federation) -> None:
@@ -263,9 +244,7 @@ def test_forwarder_is_trusted_only_within_its_subtree(federation: Federation) ->
 
 
 @pytest.mark.parametrize("kind", ["user", "controller", "node", "relay"])
-def test_machine_streams_require_the_matching_certificate_kind(
-    federation: Federation, kind: str
-) -> None:
+def test_machine_streams_require_the_matching_certificate_kind(federation: Federation, kind: str) -> None:
     caller = Caller(f"{kind}:x", "test", None, (), ROOT)
     admitted = {m for m in FOR_MACHINES if allowed(federation.authorizer, m, None, caller)}
     assert admitted == {method for method in FOR_MACHINES if kind in METHODS[method].machines}
@@ -290,15 +269,11 @@ def test_handler_can_require_a_higher_role_than_its_method(federation: Federatio
 
 def test_everything_is_allowed_when_rbac_is_disabled(federation: Federation) -> None:
     authorizer = Authorizer(federation.root.state, ROOT)
-    assert all(
-        allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS
-    )
+    assert all(allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS)
 
 
 @pytest.mark.parametrize("principal", ["relay:r1", "node:n1", "controller:c1"])
-def test_denial_does_not_suggest_granting_a_role_to_a_machine(
-    federation: Federation, principal: str
-) -> None:
+def test_denial_does_not_suggest_granting_a_role_to_a_machine(federation: Federation, principal: str) -> None:
     method, caller = "/souverix.v1.NodeService/ListNodes", Caller(principal, "test", None, (), ROOT)
 
     with pytest.raises(AccessDenied, match=f"{principal} is not a user") as denial:

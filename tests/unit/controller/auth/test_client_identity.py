@@ -11,12 +11,7 @@ import grpc
 import pytest
 
 from controller.auth.active_calls import ClientRejected
-from controller.auth.client_identity import (
-    check_client,
-    get_current_client,
-    identity_scope,
-    uses_tls,
-)
+from controller.auth.client_identity import check_client, get_current_client, identity_scope, uses_tls
 from controller.rpc.calls import get_caller
 from federation.state.retirement import retirement_key
 from souverix.trust.ca import IssuingCa
@@ -40,9 +35,7 @@ def test_clients_of_local_and_ancestor_domains_are_authenticated(region: Region)
         assert (client.identity.domain, client.identity.principal) == (domain, "user:alice")
 
 
-def test_successors_of_local_and_ancestor_cas_are_also_trusted(
-    region: Region,
-) -> None:
+def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -> None:
     """By what is stated above: before the own chain is another, and after it, until they are left out."""
     tree, now = region.tree, region.now
     old = {domain: tree.authorities[domain] for domain in ("global", "region-a")}
@@ -148,9 +141,7 @@ async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Regio
 async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -> None:
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
-    zone = region.authenticator.authenticate(
-        SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1"))
-    )
+    zone = region.authenticator.authenticate(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
     own = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with region.authenticator.track(own), region.authenticator.track(zone):
@@ -182,9 +173,7 @@ async def test_unrelated_timeout_in_a_tracked_rpc_propagates_unchanged(region: R
             await asyncio.Event().wait()
 
 
-def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(
-    region: Region,
-) -> None:
+def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(region: Region) -> None:
     call: Any = SecuredCall(leaf(region, "region-a"))
     assert uses_tls(call)
     with identity_scope(region.authenticator.authenticate(call)):
@@ -199,11 +188,7 @@ def test_claimed_name_must_match_the_certificate(region: Region) -> None:
     shown = leaf(region, "region-a", Kind.RELAY, "r1")
     with identity_scope(region.authenticator.authenticate(SecuredCall(shown))):
         check_client(Kind.RELAY, "r1", "region-a")
-        for claim in (
-            (Kind.RELAY, "r2", "region-a"),
-            (Kind.NODE, "r1", "region-a"),
-            (Kind.RELAY, "r1", "region-b"),
-        ):
+        for claim in ((Kind.RELAY, "r2", "region-a"), (Kind.NODE, "r1", "region-a"), (Kind.RELAY, "r1", "region-b")):
             with pytest.raises(ClientRejected) as refused:
                 check_client(*claim)
             assert refused.value.reason == "IDENTITY_MISMATCH"
@@ -232,31 +217,21 @@ def test_expired_certificate_is_accepted_within_the_grace_period(region: Region)
     region.now += timedelta(days=30)
     assert refusal_of(region, node) == "CERTIFICATE_EXPIRED"
     assert refusal_of(region, node, timedelta(days=29)) == "CERTIFICATE_EXPIRED"
-    assert (
-        region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=31)).identity.name
-        == "n1"
-    )
+    assert region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=31)).identity.name == "n1"
 
 
-def test_future_dated_certificate_is_accepted_within_the_grace_period(
-    region: Region,
-) -> None:
+def test_future_dated_certificate_is_accepted_within_the_grace_period(region: Region) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1")
     region.now -= timedelta(days=6)
     assert refusal_of(region, node) == "CERTIFICATE_NOT_YET_VALID"
     assert refusal_of(region, node, timedelta(days=5)) == "CERTIFICATE_NOT_YET_VALID"
-    assert (
-        region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=7)).identity.name
-        == "n1"
-    )
+    assert region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=7)).identity.name == "n1"
 
 
 def test_expired_certificate_still_requires_a_trusted_ca(region: Region) -> None:
     sibling = region.tree.authorities["region-b"]
     false = authority_below(sibling, "region-a", region.now)
-    files = region.tree.leaf(
-        "region-a", Kind.NODE, "n1", authority=false, lifetime=timedelta(hours=1)
-    )
+    files = region.tree.leaf("region-a", Kind.NODE, "n1", authority=false, lifetime=timedelta(hours=1))
     region.now += timedelta(days=1)
     assert refusal_of(region, files.read(), timedelta(days=2)) == "CERTIFICATE_ISSUER_UNKNOWN"
 

@@ -25,13 +25,7 @@ def test_writes_require_a_higher_role_than_auditor() -> None:
 
 
 def test_request_with_a_domain_requires_the_role_in_that_domain() -> None:
-    there = (
-        ScopeRule.DOMAIN,
-        ScopeRule.LISTED,
-        ScopeRule.NAME_AND_DOMAIN,
-        ScopeRule.PARENT,
-        ScopeRule.UPDATED,
-    )
+    there = (ScopeRule.DOMAIN, ScopeRule.LISTED, ScopeRule.NAME_AND_DOMAIN, ScopeRule.PARENT, ScopeRule.UPDATED)
     for name, method in SERVED.items():
         rule = METHODS[name]
         # An upload is admitted before its first request has come. Its handler checks the domain.

@@ -21,9 +21,7 @@ from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
 from tests.clock import Clock
 from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
 
-RULES = TokenRules(
-    PROVIDER, ISSUER, AUDIENCE, "sub", "groups", timedelta(seconds=5), timedelta(hours=1)
-)
+RULES = TokenRules(PROVIDER, ISSUER, AUDIENCE, "sub", "groups", timedelta(seconds=5), timedelta(hours=1))
 
 
 class Call:
@@ -52,9 +50,7 @@ class Listener:
         self.now = utc_now()
         self.provider = Provider()
         self.keys = self.provider.write(directory / "jwks.json")
-        self.people = OidcAuthenticator(
-            ReloadedTokenKeys(self.keys), RULES, "region-a", lambda: self.now
-        )
+        self.people = OidcAuthenticator(ReloadedTokenKeys(self.keys), RULES, "region-a", lambda: self.now)
 
     def token(self, name: str = "alice", **said: Any) -> str:
         return self.provider.token(name, at=self.now, **said)
@@ -74,17 +70,11 @@ def listener(tmp_path: Path) -> Listener:
     return Listener(tmp_path)
 
 
-def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_domain(
-    listener: Listener,
-) -> None:
+def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_domain(listener: Listener) -> None:
     call: Any = Call(shown(listener.token()))
     with identity_scope(listener.people.authenticate(call)):
         caller = get_caller(call)
-    assert (caller.principal, caller.issued_by, caller.groups) == (
-        "oidc:alice@corp",
-        "region-a",
-        ("group:noc@corp",),
-    )
+    assert (caller.principal, caller.issued_by, caller.groups) == ("oidc:alice@corp", "region-a", ("group:noc@corp",))
     assert get_caller(call).principal == "user:anonymous", "unjudged, and still not user:admin"
 
 

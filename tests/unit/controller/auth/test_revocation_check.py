@@ -55,23 +55,13 @@ class Watched:
     def now_ms(self) -> int:
         return int(self.region.now.timestamp() * 1000)
 
-    def revoke(
-        self, domain: str, by: MemoryController | None = None, **kind: Any
-    ) -> revocation_pb2.RevocationSpec:
+    def revoke(self, domain: str, by: MemoryController | None = None, **kind: Any) -> revocation_pb2.RevocationSpec:
         """States a revocation, and has it heard of."""
-        spec = revocation_pb2.RevocationSpec(
-            certificates=revocation_pb2.RevokedCertificates(**kind), reason="lost"
-        )
+        spec = revocation_pb2.RevocationSpec(certificates=revocation_pb2.RevokedCertificates(**kind), reason="lost")
         spec.revoke_time.FromDatetime(self.region.now)
         writer = by or self.region.controller
         writer.submit(
-            lambda p: p.write(
-                domain,
-                revocation_subject(spec.certificates),
-                REVOCATION,
-                spec,
-                principal="user:admin",
-            )
+            lambda p: p.write(domain, revocation_subject(spec.certificates), REVOCATION, spec, principal="user:admin")
         )
         if writer is not self.region.controller:
             self.region.controller.receive_from(writer)
@@ -113,18 +103,14 @@ def test_a_certificate_is_revoked_by_its_fingerprint_or_its_serial_number(watche
     assert watched.call(third).identity.name == "n1"
 
 
-def test_domain_can_revoke_only_certificates_issued_by_its_own_ca(
-    watched: Watched,
-) -> None:
+def test_domain_can_revoke_only_certificates_issued_by_its_own_ca(watched: Watched) -> None:
     shown = leaf(watched.region, "region-a")
     watched.revoke(ZONE, by=watched.zone, fingerprint=fingerprint(shown.leaf))
     watched.revoke(ZONE, identity=identity("user:alice", watched.region.now + timedelta(minutes=1)))
     assert watched.call(shown).identity.name == "alice"
 
 
-def test_identity_revocation_affects_only_earlier_certificates(
-    watched: Watched,
-) -> None:
+def test_identity_revocation_affects_only_earlier_certificates(watched: Watched) -> None:
     made_at = watched.region.tree.made_at
     old, other = watched.node(), watched.node("n2")
     watched.region.now = made_at + timedelta(minutes=1)
@@ -147,9 +133,7 @@ def test_revoking_a_ca_revokes_all_certificates_under_it(watched: Watched) -> No
 def test_rejection_reports_revocation_time_author_and_reason(watched: Watched) -> None:
     shown = watched.node()
     watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
-    with pytest.raises(
-        ClientRejected, match=r"node:n1 .* was revoked at .* by user:admin: lost"
-    ) as refused:
+    with pytest.raises(ClientRejected, match=r"node:n1 .* was revoked at .* by user:admin: lost") as refused:
         watched.call(shown)
     assert refused.value.client is not None
     assert refused.value.metadata["revocation"].startswith(f"domains/{ZONE}/revocations/sha256-")
@@ -180,9 +164,7 @@ def test_revoked_caller_is_tracked_until_it_stops_retrying(watched: Watched) -> 
         int((now + timedelta(seconds=30)).timestamp() * 1000),
     )
     watched.call(watched.node(at=watched.region.now))
-    assert list(watched.revoked_callers.recent()) == [revoked_caller], (
-        "the thief may call beside the robbed"
-    )
+    assert list(watched.revoked_callers.recent()) == [revoked_caller], "the thief may call beside the robbed"
     watched.region.now += timedelta(milliseconds=CALLER_TTL_MS + 1000)
     assert not list(watched.revoked_callers.recent())
 
@@ -203,9 +185,7 @@ def test_indirectly_presented_certificate_is_also_checked(watched: Watched) -> N
 def renewed(watched: Watched, *earlier: Credentials, name: str = "n1") -> Credentials:
     """What was renewed from the last of a line, an hour later each."""
     at = watched.region.tree.made_at + len(earlier) * timedelta(hours=1)
-    return watched.region.tree.leaf(
-        ZONE, Kind.NODE, name, at=at, renewed_from=earlier[-1].leaf
-    ).read()
+    return watched.region.tree.leaf(ZONE, Kind.NODE, name, at=at, renewed_from=earlier[-1].leaf).read()
 
 
 def test_revocation_extends_to_renewals_of_the_certificate(watched: Watched) -> None:
@@ -220,8 +200,7 @@ def test_revocation_extends_to_renewals_of_the_certificate(watched: Watched) -> 
     assert watched.call(first), "it came before the one that is revoked"
     assert watched.call(other)
     with pytest.raises(
-        ClientRejected,
-        match=r"was renewed from a certificate that was revoked at .* by user:admin: lost",
+        ClientRejected, match=r"was renewed from a certificate that was revoked at .* by user:admin: lost"
     ) as refused:
         watched.call(third)
     assert refused.value.metadata["revocation"].endswith(fingerprint(second.leaf))
@@ -235,9 +214,7 @@ def reencode(issued: Credentials) -> Credentials:
 
 
 @pytest.mark.parametrize("seen", [0, 1], ids=["original", "reencoded"])
-def test_reencoding_a_certificate_does_not_evade_its_revocation(
-    watched: Watched, seen: int
-) -> None:
+def test_reencoding_a_certificate_does_not_evade_its_revocation(watched: Watched, seen: int) -> None:
     issued = watched.node()
     encodings = [issued, reencode(issued)]
     successors = [renewed(watched, each) for each in encodings]
@@ -264,9 +241,7 @@ def test_renewal_does_not_evade_identity_revocation(watched: Watched) -> None:
     assert watched.call(watched.node(at=watched.region.now)), "what is issued anew is good"
 
 
-def test_lineage_starts_at_first_issuance_without_clock_skew_allowance(
-    watched: Watched,
-) -> None:
+def test_lineage_starts_at_first_issuance_without_clock_skew_allowance(watched: Watched) -> None:
     at, first = watched.region.tree.made_at, watched.node()
     late = renewed(watched, first)
     watched.region.now += timedelta(hours=2)
@@ -280,9 +255,7 @@ SLICES, SLICE_SIZE = 3, 4
 
 
 @pytest.fixture
-async def calls(
-    watched: Watched, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[list[asyncio.Task[str]]]:
+async def calls(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[asyncio.Task[str]]]:
     """Active calls of the zone's nodes. A task returns the reason why its call was ended."""
     monkeypatch.setattr(sliced_scan, "SLICE_SIZE", SLICE_SIZE)
 
@@ -307,15 +280,9 @@ def reissue_zone_ca(watched: Watched) -> str:
     return fingerprint(new)
 
 
-@pytest.mark.parametrize(
-    ("change", "verifications"), [("renewal", 1), ("ca", 1), ("revocation", 0)]
-)
+@pytest.mark.parametrize(("change", "verifications"), [("renewal", 1), ("ca", 1), ("revocation", 0)])
 async def test_a_recheck_runs_in_slices_and_verifies_one_certificate_per_issuer(
-    watched: Watched,
-    calls: list[asyncio.Task[str]],
-    monkeypatch: pytest.MonkeyPatch,
-    change: str,
-    verifications: int,
+    watched: Watched, calls: list[asyncio.Task[str]], monkeypatch: pytest.MonkeyPatch, change: str, verifications: int
 ) -> None:
     check, verify = Mock(), Mock(wraps=check_issued)
     watched.region.authenticator.checks.append(check)
@@ -351,9 +318,7 @@ async def test_revoking_a_reissued_ca_aborts_rpcs_started_under_its_predecessor(
     assert set(reasons) == {"CERTIFICATE_REVOKED"}
 
 
-async def test_rpcs_that_finish_during_a_recheck_are_skipped(
-    watched: Watched, calls: list[asyncio.Task[str]]
-) -> None:
+async def test_rpcs_that_finish_during_a_recheck_are_skipped(watched: Watched, calls: list[asyncio.Task[str]]) -> None:
     check = Mock()
     watched.region.authenticator.checks.append(check)
     for call in calls:
@@ -363,9 +328,7 @@ async def test_rpcs_that_finish_during_a_recheck_are_skipped(
     assert check.call_count == SLICE_SIZE
 
 
-async def test_new_ca_of_another_domain_rechecks_no_calls(
-    watched: Watched, calls: list[asyncio.Task[str]]
-) -> None:
+async def test_new_ca_of_another_domain_rechecks_no_calls(watched: Watched, calls: list[asyncio.Task[str]]) -> None:
     check = Mock()
     watched.region.authenticator.checks.append(check)
     controller_below(watched.region.controller, "sibling-control", "sibling")

@@ -99,18 +99,12 @@ def test_only_the_owner_of_the_certificate_can_sign(region: Region) -> None:
 def test_token_cannot_extend_its_lifetime_or_choose_its_algorithm(region: Region) -> None:
     held = region.leaf()
     good = sign_token(held, "region-a", region.now)
-    header, claims = (
-        jwt.get_unverified_header(good),
-        jwt.decode(good, options={"verify_signature": False}),
-    )
+    header, claims = (jwt.get_unverified_header(good), jwt.decode(good, options={"verify_signature": False}))
 
     def signed(key: Any, algorithm: str, more: dict[str, Any]) -> str:
         return jwt.encode(claims | more, key, algorithm, {**header, "alg": algorithm})
 
-    assert (
-        region.refusal(signed(held.key, "ES256", {"exp": claims["exp"] + 1}))
-        == "TOKEN_LIFETIME_TOO_LONG"
-    )
+    assert region.refusal(signed(held.key, "ES256", {"exp": claims["exp"] + 1})) == "TOKEN_LIFETIME_TOO_LONG"
     shared = base64.b64encode(to_der(held.leaf))
     assert region.refusal(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
     assert region.refusal(signed("", "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"

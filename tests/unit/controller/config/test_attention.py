@@ -75,10 +75,7 @@ def test_configured_values_override_defaults(tmp_path: Path) -> None:
         ("age_cap = inf", "attention.age_cap is inf"),
         ("age_doubles_after_s = 0", "attention.age_doubles_after_s"),
         ("[attention.severities]\nlow = -1", "attention.severities.low is -1"),
-        (
-            '[[attention.kinds]]\nkind = "weather"\nweight = 1',
-            "attention.kinds[0].kind is 'weather'",
-        ),
+        ('[[attention.kinds]]\nkind = "weather"\nweight = 1', "attention.kinds[0].kind is 'weather'"),
         ('[[attention.kinds]]\nkind = "node-drift"\nweight = -1', "attention.kinds[0].weight"),
         ('[[attention.domains]]\ndomain = "NO"\nweight = 1', "attention.domains[0].domain is 'NO'"),
         ('[[attention.domains]]\ndomain = "a"\nweight = nan', "attention.domains[0].weight is nan"),

@@ -21,65 +21,31 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
 @pytest.mark.parametrize(
     ("old", "new", "says"),
     [
-        (
-            'id = "edge-a1-control"',
-            'id = "Edge A1"',
-            "controller.id is 'Edge A1', but must be an ID",
-        ),
-        (
-            'kind = "sqlite"',
-            'kind = "oracle"',
-            "log.kind is 'oracle', but must be one of etcd, sqlite",
-        ),
+        ('id = "edge-a1-control"', 'id = "Edge A1"', "controller.id is 'Edge A1', but must be an ID"),
+        ('kind = "sqlite"', 'kind = "oracle"', "log.kind is 'oracle', but must be one of etcd, sqlite"),
         ('mode = "periodic"', 'mode = "daily"', "sync.mode is 'daily', but must be one of"),
-        (
-            'mode = "batch"',
-            'mode = "moon"',
-            "downstream.domains[0].mode is 'moon', but must be one of",
-        ),
-        (
-            'enrollment = "open"',
-            'enrollment = "all"',
-            "agents.enrollment is 'all', but must be one of",
-        ),
+        ('mode = "batch"', 'mode = "moon"', "downstream.domains[0].mode is 'moon', but must be one of"),
+        ('enrollment = "open"', 'enrollment = "all"', "agents.enrollment is 'all', but must be one of"),
         ("lease_ttl_s = 3", "lease_ttl_s = 0", "log.lease_ttl_s is 0.0, but must be at least 1"),
         ("lease_ttl_s = 3", "lease_ttl_s = inf", "log.lease_ttl_s is inf, but must be"),
         ("lease_ttl_s = 3", "lease_ttl_s = nan", "log.lease_ttl_s is nan, but must be"),
-        (
-            "frequency_s = 60",
-            "frequency_s = -1",
-            "sync.frequency_s is -1.0, but must be at least 0",
-        ),
+        ("frequency_s = 60", "frequency_s = -1", "sync.frequency_s is -1.0, but must be at least 0"),
         (
             'root_public_key = "',
             'root_public_key = "zz',
             ("but must be an Ed25519 public key as 64 hexadecimal digits"),
         ),
         ('root_public_key = "ab', 'root_public_key = "', "trust.root_public_key is 'ababab"),
-        (
-            'addresses = ["127.0.0.1:7400", "localhost:7401"]',
-            "addresses = []",
-            "at least one address",
-        ),
-        (
-            'controller = "region-a-control"',
-            'controller = "/"',
-            "parent.controller is '/', but must be an ID",
-        ),
+        ('addresses = ["127.0.0.1:7400", "localhost:7401"]', "addresses = []", "at least one address"),
+        ('controller = "region-a-control"', 'controller = "/"', "parent.controller is '/', but must be an ID"),
         ("127.0.0.1:7500", "127.0.0.1", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:65536", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:²", "but must be HOST:PORT"),
-        (
-            "127.0.0.1:7500",
-            "0.0.0.0:7500",
-            "is not a loopback address, so TLS is required",
-        ),
+        ("127.0.0.1:7500", "0.0.0.0:7500", "is not a loopback address, so TLS is required"),
         ("localhost:7401", "region-a.example:7401", "is not a loopback address"),
     ],
 )
-def test_invalid_value_is_rejected_with_its_path(
-    tmp_path: Path, old: str, new: str, says: str
-) -> None:
+def test_invalid_value_is_rejected_with_its_path(tmp_path: Path, old: str, new: str, says: str) -> None:
     assert ZONE.count(old) == 1
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, ZONE.replace(old, new))
@@ -89,10 +55,7 @@ def test_invalid_value_is_rejected_with_its_path(
 
 def test_a_child_cannot_have_two_downstream_sections(tmp_path: Path) -> None:
     again = '\n[[downstream.domains]]\ndomain = "cell-1"\n'
-    with pytest.raises(
-        ConfigError,
-        match=r"domains\[1\].domain 'cell-1' is already used by downstream.domains\[0\]",
-    ):
+    with pytest.raises(ConfigError, match=r"domains\[1\].domain 'cell-1' is already used by downstream.domains\[0\]"):
         loaded(tmp_path, ZONE + again)
 
 
@@ -107,9 +70,7 @@ def test_only_the_root_configures_its_own_trusted_ca(tmp_path: Path) -> None:
     named = 'certificate_authority = "known.pem"\n'
     root = loaded(tmp_path, ROOT.replace("[trust]\n", f"[trust]\n{named}"))
     assert root.trust.certificate_authority.endswith("known.pem")
-    with pytest.raises(
-        ConfigError, match=r"trust\.certificate_authority is only valid on the root"
-    ):
+    with pytest.raises(ConfigError, match=r"trust\.certificate_authority is only valid on the root"):
         loaded(tmp_path, ZONE.replace("[trust]\n", f"[trust]\n{named}"))
 
 
@@ -122,9 +83,7 @@ def test_only_the_root_configures_its_own_trusted_ca(tmp_path: Path) -> None:
         ("enforce", None, True),
     ],
 )
-def test_rbac_is_enabled_by_default_with_tls(
-    mode: str, tls: TlsSection | None, enforced: bool
-) -> None:
+def test_rbac_is_enabled_by_default_with_tls(mode: str, tls: TlsSection | None, enforced: bool) -> None:
     config = ControllerConfig(
         ControllerSection("c", "d", Path("data")),
         TrustSection("00", Path("key.pem")),
@@ -138,19 +97,14 @@ def test_rbac_is_enabled_by_default_with_tls(
     ("authority", "says"),
     [
         ('directory = "ca"', "requires a [tls] section"),
-        (
-            'directory = "ca"\nrecovery_days = 0.0',
-            "ca.recovery_days is 0.0, but must be greater than 0",
-        ),
+        ('directory = "ca"\nrecovery_days = 0.0', "ca.recovery_days is 0.0, but must be greater than 0"),
         (
             'directory = "ca"\nmachine_lifetime_h = 9601.0',
             "machine_lifetime_h is 9601.0, but must be greater than 0 and at most 9600",
         ),
     ],
 )
-def test_ca_section_requires_valid_settings_and_tls(
-    tmp_path: Path, authority: str, says: str
-) -> None:
+def test_ca_section_requires_valid_settings_and_tls(tmp_path: Path, authority: str, says: str) -> None:
     tls = "" if "[tls]" in says else '[tls]\ndirectory = "tls"\n'
     with pytest.raises(ConfigError, match=r"\bca\b|tls") as refused:
         loaded(tmp_path, f"{ZONE}\n{tls}[ca]\n{authority}\n")
@@ -206,17 +160,11 @@ def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None
         ('"souverix"', '""', "access.oidc.audience is '', but must be"),
         ("jwks =", "clock_skew_s = 301\njwks =", "access.oidc.clock_skew_s is 301.0, but must be"),
         ("jwks =", "clock_skew_s = nan\njwks =", "access.oidc.clock_skew_s is nan, but must be"),
-        (
-            "jwks =",
-            "max_lifetime_s = 1e9\njwks =",
-            "access.oidc.max_lifetime_s is 1000000000.0, but must be",
-        ),
+        ("jwks =", "max_lifetime_s = 1e9\njwks =", "access.oidc.max_lifetime_s is 1000000000.0, but must be"),
         ("jwks =", "algorithms = []\njwks =", "unknown setting access.oidc.algorithms;"),
     ],
 )
-def test_incomplete_token_authentication_settings_are_rejected(
-    tmp_path: Path, old: str, new: str, says: str
-) -> None:
+def test_incomplete_token_authentication_settings_are_rejected(tmp_path: Path, old: str, new: str, says: str) -> None:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, with_people(old, new))
     assert says in str(refused.value)

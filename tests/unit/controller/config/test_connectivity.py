@@ -33,10 +33,7 @@ delayed_rtt_s = 4.5
         ("[connectivity]\nautonomous_after_s = -1", "autonomous_after_s"),
         ("[connectivity]\ndisconnected_after_s = 1", "disconnected_after_s"),
         ('[[connectivity.domains]]\ndomain = "Not An Id"', "an ID"),
-        (
-            '[[connectivity.domains]]\ndomain = "a"\n[[connectivity.domains]]\ndomain = "a"',
-            "already",
-        ),
+        ('[[connectivity.domains]]\ndomain = "a"\n[[connectivity.domains]]\ndomain = "a"', "already"),
     ],
 )
 def test_invalid_thresholds_are_rejected(tmp_path: Path, text: str, cause: str) -> None:

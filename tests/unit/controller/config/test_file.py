@@ -29,12 +29,7 @@ def test_every_section_is_read(tmp_path: Path) -> None:
     assert config.sync is not None
     assert (config.sync.mode, config.sync.frequency_s) == ("periodic", 60.0)
     [child] = config.downstream.domains
-    assert (child.domain, child.mode, child.frequency_s, child.batch_size) == (
-        "cell-1",
-        "batch",
-        30,
-        7,
-    )
+    assert (child.domain, child.mode, child.frequency_s, child.batch_size) == ("cell-1", "batch", 30, 7)
     assert config.agents.enrollment == "open"
 
 
@@ -49,39 +44,17 @@ def test_example_of_each_authority_level_is_read() -> None:
     ("old", "new", "says"),
     [
         ('domain = "edge-a1"', "", "controller.domain is required"),
-        (
-            'replica = "r2"',
-            "replicas = 2",
-            "unknown setting controller.replicas; valid settings: id, domain",
-        ),
+        ('replica = "r2"', "replicas = 2", "unknown setting controller.replicas; valid settings: id, domain"),
         ('replica = "r2"', "replica = 2", "controller.replica is 2, but must be a string"),
         ("[sync]", "[snyc]", "unknown setting snyc; valid settings:"),
         ("lease_ttl_s = 3", "lease_ttl_s = true", "log.lease_ttl_s is True, but must be a number"),
-        (
-            "frequency_s = 60",
-            "batch_size = true",
-            "sync.batch_size is True, but must be an integer",
-        ),
-        (
-            "frequency_s = 60",
-            "batch_size = 1.5",
-            "sync.batch_size is 1.5, but must be an integer",
-        ),
-        (
-            'addresses = ["127.0.0.1:7400", ',
-            "addresses = [1, ",
-            "parent.addresses[0] is 1, but must be a string",
-        ),
-        (
-            'addresses = ["127.0.0.1:7400", "localhost:7401"]',
-            'addresses = "x:1"',
-            "is 'x:1', but must be a list",
-        ),
+        ("frequency_s = 60", "batch_size = true", "sync.batch_size is True, but must be an integer"),
+        ("frequency_s = 60", "batch_size = 1.5", "sync.batch_size is 1.5, but must be an integer"),
+        ('addresses = ["127.0.0.1:7400", ', "addresses = [1, ", "parent.addresses[0] is 1, but must be a string"),
+        ('addresses = ["127.0.0.1:7400", "localhost:7401"]', 'addresses = "x:1"', "is 'x:1', but must be a list"),
     ],
 )
-def test_invalid_configuration_is_rejected_with_its_location(
-    tmp_path: Path, old: str, new: str, says: str
-) -> None:
+def test_invalid_configuration_is_rejected_with_its_location(tmp_path: Path, old: str, new: str, says: str) -> None:
     assert ZONE.count(old) == 1
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, ZONE.replace(old, new))

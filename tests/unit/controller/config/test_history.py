@@ -50,9 +50,7 @@ state_days = 3650
 hold = true
 """
     history = loaded(tmp_path, ROOT + text).history
-    assert history.resolve_retention(["global", "region", "zone", "rack"]) == HistoryRetention(
-        2, 3650, hold=True
-    )
+    assert history.resolve_retention(["global", "region", "zone", "rack"]) == HistoryRetention(2, 3650, hold=True)
     assert not history.resolve_retention(["global", "other"]).hold
 
 

@@ -31,16 +31,10 @@ enrollment = "automatic"
 @pytest.mark.parametrize(
     ("lines", "says"),
     [
-        (
-            'enrollment = "maybe"',
-            "lifecycle.enrollment is 'maybe', but must be one of automatic, by-operator",
-        ),
+        ('enrollment = "maybe"', "lifecycle.enrollment is 'maybe', but must be one of automatic, by-operator"),
         ("recover_after_s = -1", "lifecycle.recover_after_s is -1.0, but must be"),
         ("settle_s = 1", "unknown setting lifecycle.settle_s;"),
-        (
-            '[[lifecycle.domains]]\ndomain = "A"',
-            "lifecycle.domains[0].domain is 'A', but must be an ID",
-        ),
+        ('[[lifecycle.domains]]\ndomain = "A"', "lifecycle.domains[0].domain is 'A', but must be an ID"),
         (
             '[[lifecycle.domains]]\ndomain = "a"\n[[lifecycle.domains]]\ndomain = "a"',
             "lifecycle.domains[1].domain 'a' is already used by lifecycle.domains[0].domain",

@@ -25,15 +25,10 @@ def test_receivers_are_read(tmp_path: Path) -> None:
         (HOOK + HOOK, "webhooks[1].name 'oncall' is already used by"),
         (HOOK.replace("https", "http"), "but must be a URL"),
         (HOOK + 'min_severity = "urgent"', "but must be one of low, medium"),
-        (
-            '[audit_receiver]\naddress = "siem.example.org:514"\ntls = false',
-            "tls must be true unless",
-        ),
+        ('[audit_receiver]\naddress = "siem.example.org:514"\ntls = false', "tls must be true unless"),
     ],
 )
-def test_plaintext_remote_and_duplicate_receivers_are_rejected(
-    tmp_path: Path, more: str, says: str
-) -> None:
+def test_plaintext_remote_and_duplicate_receivers_are_rejected(tmp_path: Path, more: str, says: str) -> None:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, ROOT + more)
     assert says in str(refused.value)

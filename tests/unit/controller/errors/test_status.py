@@ -83,9 +83,7 @@ def test_permanent_error_has_a_status_code_and_no_retry_delay(
         (log_errors.LogUnavailable("x"), Code.UNAVAILABLE, "LOG_UNAVAILABLE"),
     ],
 )
-def test_transient_error_includes_a_retry_delay(
-    error: Exception, code: grpc.StatusCode, reason: str
-) -> None:
+def test_transient_error_includes_a_retry_delay(error: Exception, code: grpc.StatusCode, reason: str) -> None:
     status = error_to_status(error)
     assert (code_of(status), info_of(status).reason) == (code, reason)
     assert retry_ms_of(status) == DEFAULT_RETRY_MS

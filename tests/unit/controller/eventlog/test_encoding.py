@@ -30,9 +30,7 @@ def test_head_round_trips(offset: int, chain_hash: bytes, nonce: bytes) -> None:
     assert decode_head(encode_head(head)) == head
 
 
-@pytest.mark.parametrize(
-    "stored", [b"", b"\x01", bytes(57), encode_head(Head(0, EMPTY_HASH, NONCE))[:-1]]
-)
+@pytest.mark.parametrize("stored", [b"", b"\x01", bytes(57), encode_head(Head(0, EMPTY_HASH, NONCE))[:-1]])
 def test_unreadable_head_is_rejected(stored: bytes) -> None:
     with pytest.raises(LogCorrupt, match="failed to parse the log head"):
         decode_head(stored)

@@ -13,13 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from controller.eventlog import sqlite_file, sqlite_log
-from controller.eventlog.errors import (
-    Fenced,
-    LogCorrupt,
-    LogRequestRejected,
-    LogUnavailable,
-    OutcomeUnknown,
-)
+from controller.eventlog.errors import Fenced, LogCorrupt, LogRequestRejected, LogUnavailable, OutcomeUnknown
 from controller.eventlog.sqlite_log import SqliteLog
 
 NONCE = bytes(range(16))
@@ -119,9 +113,7 @@ async def test_commit_is_stored_exactly_once_after_a_transient_disk_error(
     assert await log.read(0, 100) == [(0, b"one")]
 
 
-async def test_persistent_disk_error_leaves_the_outcome_unknown(
-    log: SqliteLog, fail_commits: FailingCommit
-) -> None:
+async def test_persistent_disk_error_leaves_the_outcome_unknown(log: SqliteLog, fail_commits: FailingCommit) -> None:
     lease = await log.campaign("a", 5)
     fail_commits(1000)
     with pytest.raises(OutcomeUnknown, match="disk I/O error"):
@@ -142,9 +134,7 @@ async def test_full_disk_rejects_commits_until_space_is_freed(log: SqliteLog) ->
     assert await log.read(0, 100) == [(0, b"before"), (1, b"after")]
 
 
-async def test_election_on_a_read_only_disk_is_persisted_by_the_first_commit(
-    log: SqliteLog, tmp_path: Path
-) -> None:
+async def test_election_on_a_read_only_disk_is_persisted_by_the_first_commit(log: SqliteLog, tmp_path: Path) -> None:
     first = await log.campaign("a", 5)
     await first.release()
     await pragma(log, "query_only = ON")
@@ -192,9 +182,7 @@ async def test_closing_during_open_leaks_no_connection(tmp_path: Path) -> None:
         "UPDATE log SET token = CAST('0' || substr(token, 2) AS BLOB)",
     ],
 )
-async def test_lost_rows_and_damaged_metadata_are_reported(
-    log: SqliteLog, tmp_path: Path, statement: str
-) -> None:
+async def test_lost_rows_and_damaged_metadata_are_reported(log: SqliteLog, tmp_path: Path, statement: str) -> None:
     lease = await log.campaign("a", 5)
     await log.append(lease.leadership, await log.head(), b"one")
     await log.put_record(lease.leadership, "cursor", b"1")

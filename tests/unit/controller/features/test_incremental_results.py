@@ -34,37 +34,15 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1.facts_pb2 import (
-    CertificateAuthority,
-    LogRolledBack,
-    PeerLink,
-    RolloutRun,
-    TrustReport,
-)
+from souverix.internal.v1.facts_pb2 import CertificateAuthority, LogRolledBack, PeerLink, RolloutRun, TrustReport
 from souverix.v1.authority_pb2 import AuthorityRecord
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_RUNNING
-from tests.federation_fixture import (
-    ROOT,
-    START_MS,
-    MemoryController,
-    controller_below,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
 ZONES = ("a", "b")
-ACTIONS = (
-    "declare",
-    "policy",
-    "start",
-    "complete",
-    "disconnect",
-    "transfer",
-    "take over",
-    "zone write",
-    "forge",
-)
+ACTIONS = ("declare", "policy", "start", "complete", "disconnect", "transfer", "take over", "zone write", "forge")
 Steps = list[tuple[str, str]]
 STEPS = st.lists(st.tuples(st.sampled_from(ACTIONS), st.sampled_from(ZONES)), max_size=10)
 NOW_MS = START_MS + 86_400_000
@@ -105,9 +83,7 @@ def draft(proposal: Proposal, action: str, zone: str) -> None:
     else:
         target = state.controller if owner == ROOT else f"{zone}-control"
         is_forced = action == "take over" or bool(state.authority.records[zone].next_master)
-        record = plan_transfer(
-            state, state.controller, zone, target, force=is_forced, reason="test"
-        )
+        record = plan_transfer(state, state.controller, zone, target, force=is_forced, reason="test")
         write(*authority_key(zone), record)
 
 
@@ -173,9 +149,7 @@ def test_sync_debt(steps: Steps, acked_offset: int) -> None:
 @example([("transfer", "a")])
 def test_attention_conditions(steps: Steps) -> None:
     root = root_controller()
-    evaluator = SourceEvaluator(
-        root.state, Mock(), AttentionLimits(), ROOT, count_nodes=lambda _: 0
-    )
+    evaluator = SourceEvaluator(root.state, Mock(), AttentionLimits(), ROOT, count_nodes=lambda _: 0)
     results = dict(map(evaluator.evaluate, evaluator.iter_domain_sources()))
     for applied in run_steps(root, steps):
         evaluator.start_slice(NOW_MS)

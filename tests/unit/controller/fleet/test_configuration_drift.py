@@ -27,9 +27,7 @@ CRITICAL = drift_pb2.DRIFT_SEVERITY_CRITICAL
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=4)
 scalars = st.none() | st.booleans() | st.floats(allow_nan=False) | st.integers(-9, 9) | text
 values = st.recursive(
-    scalars,
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(text, inner, max_size=3),
-    max_leaves=8,
+    scalars, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(text, inner, max_size=3), max_leaves=8
 )
 documents = st.dictionaries(text, values, max_size=4)
 
@@ -40,13 +38,9 @@ def struct(document: dict[str, Any]) -> Struct:
     return made
 
 
-def differences(
-    desired: dict[str, Any], actual: dict[str, Any], **rules: Any
-) -> list[FieldDifference]:
+def differences(desired: dict[str, Any], actual: dict[str, Any], **rules: Any) -> list[FieldDifference]:
     joined = merge_drift_rules([(_rules(**rules), False)])
-    return compare_fields(
-        flatten_document(struct(desired)), flatten_document(struct(actual)), joined
-    )
+    return compare_fields(flatten_document(struct(desired)), flatten_document(struct(actual)), joined)
 
 
 def _rules(defaults: dict[str, Any] | None = None, **others: Any) -> drift_pb2.DriftRules:
@@ -97,9 +91,7 @@ def test_equivalent_encodings_do_not_drift(desired: dict[str, Any], actual: dict
         ({"b": 1, "a": 1}, {"b": 2, "a": 2}, ["a", "b"]),
     ],
 )
-def test_semantic_differences_drift(
-    desired: dict[str, Any], actual: dict[str, Any], fields: list[str]
-) -> None:
+def test_semantic_differences_drift(desired: dict[str, Any], actual: dict[str, Any], fields: list[str]) -> None:
     assert sorted(d.field for d in differences(desired, actual)) == sorted(fields)
     assert sorted(d.field for d in differences(actual, desired)) == sorted(fields)
 
@@ -117,9 +109,7 @@ def test_explicit_default_equals_an_absent_field() -> None:
     defaults = {"log": {"level": "info"}}
     assert differences({"log": {"level": "info"}}, {}, defaults=defaults) == []
     assert differences({}, {"log": {"level": "info"}}, defaults=defaults) == []
-    assert (
-        differences({"log": {"level": None}}, {"log": {"level": "info"}}, defaults=defaults) == []
-    )
+    assert differences({"log": {"level": None}}, {"log": {"level": "info"}}, defaults=defaults) == []
     (found,) = differences({"log": {"level": "debug"}}, {}, defaults=defaults)
     assert (found.desired, found.actual) == ("debug", "info")
     assert differences({}, {}, defaults=defaults) == []
@@ -135,11 +125,7 @@ def test_unordered_lists_are_compared_as_multisets() -> None:
 def test_longest_matching_path_determines_severity() -> None:
     rules = {"severities": {"stir": LOW, "stir.mode": CRITICAL}}
     found = differences({"stir": {"mode": 1, "url": 1}, "x": 1}, {}, **rules)
-    assert {d.field: d.severity for d in found} == {
-        "stir.mode": CRITICAL,
-        "stir.url": LOW,
-        "x": MEDIUM,
-    }
+    assert {d.field: d.severity for d in found} == {"stir.mode": CRITICAL, "stir.url": LOW, "x": MEDIUM}
 
 
 def test_nearer_rule_wins_unless_an_upstream_rule_is_enforced() -> None:
@@ -209,9 +195,7 @@ def test_value_round_trips_through_a_leaf(value: Any) -> None:
     if again is None:
         assert leaf is None
     else:
-        assert (
-            compare_fields({("v",): leaf}, {("v",): value_to_leaf(again)}, ComparisonRules()) == []
-        )
+        assert compare_fields({("v",): leaf}, {("v",): value_to_leaf(again)}, ComparisonRules()) == []
 
 
 @given(st.lists(text, min_size=1, max_size=3), st.lists(text, min_size=1, max_size=3))

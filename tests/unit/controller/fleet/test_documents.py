@@ -66,9 +66,7 @@ def test_rfc_examples(document: Document, patch: Document, result: Document) -> 
 
 @given(PATCHES, PATCHES)
 def test_patch_matches_a_model_and_is_idempotent(document: Document, patch: Document) -> None:
-    assert (
-        merged(document, patch) == model(document, patch) == merged(model(document, patch), patch)
-    )
+    assert merged(document, patch) == model(document, patch) == merged(model(document, patch), patch)
 
 
 @given(WITHOUT_NULLS, PATCHES)
@@ -82,12 +80,8 @@ def test_changes_list_exactly_the_differing_values(document: Document, patch: Do
 
 
 @given(st.lists(st.tuples(WITHOUT_NULLS, st.booleans()), min_size=1, max_size=4))
-def test_each_value_comes_from_its_deciding_step(
-    declared: list[tuple[Document, bool]],
-) -> None:
-    steps = [
-        Contribution("", node_pb2.DesiredState(), struct(each), merges) for each, merges in declared
-    ]
+def test_each_value_comes_from_its_deciding_step(declared: list[tuple[Document, bool]]) -> None:
+    steps = [Contribution("", node_pb2.DesiredState(), struct(each), merges) for each, merges in declared]
     result: Document = {}
     for document, merges in declared:
         result = model(result, document) if merges else document

@@ -18,9 +18,7 @@ NOW_MS = 1_700_000_000_000
 DAY_MS = 86_400_000
 
 
-def waiver(
-    field: str, expire_ms: int = NOW_MS + DAY_MS, any_value: bool = True
-) -> drift_pb2.DriftWaiver:
+def waiver(field: str, expire_ms: int = NOW_MS + DAY_MS, any_value: bool = True) -> drift_pb2.DriftWaiver:
     made = drift_pb2.DriftWaiver(field=field, reason="r", any_value=any_value)
     made.expire_time.FromMilliseconds(expire_ms)
     return made
@@ -53,17 +51,10 @@ def test_drift_fields_can_be_waived(field: str) -> None:
         ("components.app.target_version", "", NOW_MS + 1, "reason"),
         ("components.app.target_version", "r", None, "expire_time"),
         ("components.app.target_version", "r", NOW_MS, "expire_time"),
-        (
-            "components.app.target_version",
-            "r",
-            NOW_MS + MAX_WAIVER_DAYS * DAY_MS + 1,
-            "expire_time",
-        ),
+        ("components.app.target_version", "r", NOW_MS + MAX_WAIVER_DAYS * DAY_MS + 1, "expire_time"),
     ],
 )
-def test_invalid_waiver_is_rejected(
-    field: str, reason: str, expire_ms: int | None, named: str
-) -> None:
+def test_invalid_waiver_is_rejected(field: str, reason: str, expire_ms: int | None, named: str) -> None:
     with pytest.raises(InvalidWrite) as refused:
         check_waiver(field, reason, expire_ms, NOW_MS)
     assert refused.value.metadata["field"] == named
@@ -86,14 +77,10 @@ def test_waiver_ends_at_its_expiry_time() -> None:
 
 def test_waiver_accepts_the_current_value() -> None:
     standing = {"components.app.configuration.a": 2.0, "components.app.configuration.gone": None}
-    held = with_waiver(
-        None, waiver("components.app.configuration.a", any_value=False), standing, NOW_MS
-    )
+    held = with_waiver(None, waiver("components.app.configuration.a", any_value=False), standing, NOW_MS)
     assert held.waivers[0].accepted_value.number_value == 2
     assert held.waivers[0].time.ToMilliseconds() == NOW_MS
-    held = with_waiver(
-        held, waiver("components.app.configuration.gone", any_value=False), standing, NOW_MS
-    )
+    held = with_waiver(held, waiver("components.app.configuration.gone", any_value=False), standing, NOW_MS)
     accepted = Waivers(held, NOW_MS)
     assert accepted.find_matching("components.app.configuration.gone", None) is not None
     assert accepted.find_matching("components.app.configuration.gone", 1.0) is None
@@ -108,15 +95,11 @@ def test_field_without_drift_can_be_waived_only_for_any_value() -> None:
             {"components.app.configuration.a": 1.0},
             NOW_MS,
         )
-    assert (
-        with_waiver(None, waiver("components.app.target_version"), {}, NOW_MS).waivers[0].any_value
-    )
+    assert with_waiver(None, waiver("components.app.target_version"), {}, NOW_MS).waivers[0].any_value
 
 
 def test_new_waiver_replaces_the_one_for_its_field_and_prunes_expired_ones() -> None:
-    held = holding(
-        waiver("components.app.target_version"), waiver("components.app.configuration.old", NOW_MS)
-    )
+    held = holding(waiver("components.app.target_version"), waiver("components.app.configuration.old", NOW_MS))
     again = waiver("components.app.target_version", NOW_MS + 2 * DAY_MS)
     (only,) = with_waiver(held, again, {}, NOW_MS).waivers
     assert only.expire_time == again.expire_time
@@ -126,18 +109,13 @@ def test_waivers_per_node_are_limited() -> None:
     held = holding(*(waiver(f"components.app.configuration.f{n}") for n in range(MAX_WAIVERS)))
     with pytest.raises(WrongState, match="revoke a waiver"):
         with_waiver(held, waiver("components.app.target_version"), {}, NOW_MS)
-    assert (
-        len(with_waiver(held, waiver("components.app.configuration.f1"), {}, NOW_MS).waivers)
-        == MAX_WAIVERS
-    )
+    assert len(with_waiver(held, waiver("components.app.configuration.f1"), {}, NOW_MS).waivers) == MAX_WAIVERS
 
 
 def test_waiver_is_revoked_by_field() -> None:
-    held = holding(
-        waiver("components.app.target_version"), waiver("components.app.configuration.a")
-    )
-    assert [
-        w.field for w in without_waiver(held, "components.app.target_version", NOW_MS).waivers
-    ] == ["components.app.configuration.a"]
+    held = holding(waiver("components.app.target_version"), waiver("components.app.configuration.a"))
+    assert [w.field for w in without_waiver(held, "components.app.target_version", NOW_MS).waivers] == [
+        "components.app.configuration.a"
+    ]
     with pytest.raises(NotFound, match=r"target_version, components\.app\.configuration\.a"):
         without_waiver(held, "components.app.configuration.b", NOW_MS)

@@ -21,17 +21,13 @@ def go_on(controller: MemoryController, times: int) -> None:
     """Records so many times that the log was set back."""
     key = log_rollback.rollback_record_key(ROOT, controller.name)
     for number in range(2, 2 + times):
-        record = log_rollback.build_rollback_record(
-            controller.state, ROOT, f"1-{number:016x}", controller.now_ms
-        )
+        record = log_rollback.build_rollback_record(controller.state, ROOT, f"1-{number:016x}", controller.now_ms)
         write = partial(Proposal.write, body=record, principal="controller:root")
         controller.submit(partial(write, domain=ROOT, subject=key.subject, aspect=key.aspect))
 
 
 def item_of(controller: MemoryController) -> Condition:
-    context = CheckContext(
-        controller.state, AttentionLimits(), ROOT, controller.now_ms, count_nodes=lambda _: 0
-    )
+    context = CheckContext(controller.state, AttentionLimits(), ROOT, controller.now_ms, count_nodes=lambda _: 0)
     [condition] = check_log_rollback.evaluate(context, ROOT).conditions
     return condition
 

@@ -5,14 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from controller.fleet.commands.targets import resolve_targets
-from controller.fleet.node_flags import (
-    HAS_BLOBS,
-    HAS_LEFT,
-    IS_HOME,
-    compute_flags,
-    list_flagged,
-    may_have_flags,
-)
+from controller.fleet.node_flags import HAS_BLOBS, HAS_LEFT, IS_HOME, compute_flags, list_flagged, may_have_flags
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import FederationState
@@ -41,9 +34,7 @@ class Shelf(ColdSubjects):
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         self.reads += len(subjects)
         decoder = self.state.decoder
-        return {
-            subject: unpack_aspects(self._held[domain, subject], decoder) for subject in subjects
-        }
+        return {subject: unpack_aspects(self._held[domain, subject], decoder) for subject in subjects}
 
 
 @pytest.fixture
@@ -90,10 +81,7 @@ def test_flagged_nodes_are_listed_without_reads(shelf: Shelf) -> None:
 
 
 def test_moved_node_is_flagged_only_in_its_former_domain() -> None:
-    root, move = (
-        root_controller(),
-        facts_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2),
-    )
+    root, move = (root_controller(), facts_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2))
     root.submit(lambda p: p.write(ROOT, "nodes/n", PLACEMENT, move, principal="a"))
     aspects = root.state.table.peek(ROOT, "nodes/n")
     assert compute_flags(ROOT, aspects) & HAS_LEFT

@@ -40,9 +40,7 @@ def test_events_are_pending_until_the_local_audit_entry_is_applied() -> None:
 def test_streams_beyond_the_limit_share_one_counter() -> None:
     facts = PendingAudit(root_controller().state)
     for number in range(MAX_GROUPS + 50):
-        facts.record_commit(
-            AppliedCommit(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")])
-        )
+        facts.record_commit(AppliedCommit(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
     assert len(facts.unaudited) == MAX_GROUPS + 1
     rest = facts.records(MAX_GROUPS + 1)[-1]
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)

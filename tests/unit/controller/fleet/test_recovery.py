@@ -53,9 +53,7 @@ def sibling(root: MemoryController) -> MemoryController:
 def test_recovery_mode_continues_while_an_exclusion_is_known_to_be_lost(
     root: MemoryController, region: MemoryController
 ) -> None:
-    region.submit(
-        lambda p: p.write(*published_key("region"), SecretKey(generation=1), principal="")
-    )
+    region.submit(lambda p: p.write(*published_key("region"), SecretKey(generation=1), principal=""))
     report_restore(region, root)
     reconcile(root)
 
@@ -101,10 +99,7 @@ def test_target_needs_little_more_space_than_the_zone_ids(
 
 
 def test_oversized_target_neither_ends_recovery_mode_nor_blocks_a_sibling(
-    root: MemoryController,
-    region: MemoryController,
-    sibling: MemoryController,
-    monkeypatch: pytest.MonkeyPatch,
+    root: MemoryController, region: MemoryController, sibling: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(60):
         region.declare(f"zone-{number}", "region")

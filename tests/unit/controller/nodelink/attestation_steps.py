@@ -34,9 +34,7 @@ async def expect(
     on_failure: attestation_pb2.FailureAction = attestation_pb2.FAILURE_ACTION_ATTENTION,
     **fields: Any,
 ) -> None:
-    spec = attestation_pb2.AttestationPolicySpec(
-        pinned_registers=pinned, on_failure=on_failure, **fields
-    )
+    spec = attestation_pb2.AttestationPolicySpec(pinned_registers=pinned, on_failure=on_failure, **fields)
     await controller.stub.UpdateAttestationPolicy(
         attestation_pb2.UpdateAttestationPolicyRequest(
             policy={"name": f"domains/{ROOT}/attestation-policy", "spec": spec}
@@ -51,16 +49,9 @@ async def challenge_to(agent: ScriptedAgent) -> bytes:
 
 
 def statement(
-    nonce: bytes,
-    node: str,
-    source: str,
-    run: str,
-    digest: bytes = SOUND,
-    key: Ed25519Signer = ATTESTER,
+    nonce: bytes, node: str, source: str, run: str, digest: bytes = SOUND, key: Ed25519Signer = ATTESTER
 ) -> nodelink_pb2.AttestationStatement:
-    said = nodelink_pb2.AttestationStatement(
-        nonce=nonce, scheme="ed25519", public_key=key.public_key
-    )
+    said = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
     said.time.FromDatetime(utc_now())
     register = said.registers.add(name="program", value=extend_register([digest]))
     register.events.add(name="main.py", digest=digest)
@@ -94,9 +85,7 @@ async def demand(controller: Controller, node: str = "n1") -> None:
     await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))
 
 
-def build_verified_artifact(
-    state: FederationState, domain: str, spec: artifact_pb2.ArtifactSpec
-) -> dict[str, Any]:
+def build_verified_artifact(state: FederationState, domain: str, spec: artifact_pb2.ArtifactSpec) -> dict[str, Any]:
     """Returns the records of a verified artifact, by aspect."""
     verdict = artifact_pb2.ArtifactVerdict(
         state=artifact_pb2.VERIFICATION_STATE_VERIFIED,

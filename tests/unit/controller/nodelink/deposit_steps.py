@@ -21,9 +21,7 @@ async def behind(served: Controller, relay: ScriptedRelay) -> None:
     assert (await relay.hear_node(0)).HasField("closed")
 
 
-def deposit(
-    *reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any
-) -> relay_pb2.Deposit:
+def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any) -> relay_pb2.Deposit:
     """What a relay kept of a node, as the node's agent signed it."""
     batch = batch_of(node, source, *reports, **fields)
     return relay_pb2.Deposit(node=node, source=source, batch=batch)

@@ -15,9 +15,7 @@ from tests.unit.controller.harness import Controller
 CORRECT = domain_pb2.DRIFT_CORRECTION_CORRECT
 
 
-async def correct(
-    controller: Controller, correction: Any = CORRECT, domain: str = ROOT, parent: str = ""
-) -> None:
+async def correct(controller: Controller, correction: Any = CORRECT, domain: str = ROOT, parent: str = "") -> None:
     spec = domain_pb2.DomainSpec(parent=parent, drift_correction=correction)
     await write(controller, f"domains/{domain}", domain, domain_spec=spec)
 

@@ -10,10 +10,7 @@ from tests.unit.controller.harness import Controller
 def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inventory:
     parts = [observation_pb2.BlobChunk(digest=sha256_digest(c), size_bytes=len(c)) for c in chunks]
     value = observation_pb2.BlobRef(
-        name="packages",
-        digest=sha256_digest(b"".join(chunks)),
-        size_bytes=sum(map(len, chunks)),
-        chunks=parts,
+        name="packages", digest=sha256_digest(b"".join(chunks)), size_bytes=sum(map(len, chunks)), chunks=parts
     )
     return observation_pb2.Inventory(hostname=hostname, blobs=[value])
 
@@ -21,7 +18,5 @@ def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inven
 def reports_written(controller: Controller) -> int:
     """Events of n1's reports in the log's streams of state and telemetry."""
     return sum(
-        held.received
-        for stream, held in controller.replica.state.streams.items()
-        if stream.lane.name == "TELEMETRY"
+        held.received for stream, held in controller.replica.state.streams.items() if stream.lane.name == "TELEMETRY"
     )

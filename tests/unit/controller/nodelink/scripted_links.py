@@ -95,20 +95,14 @@ class ScriptedAgent:
             head = chain_next(head, raws[-1])
         signed = replay_end_message(self.token, first + len(raws) - 1, 0, head)
         return nodelink_pb2.ReplayChunk(
-            number=1,
-            first_sequence=first,
-            reports=raws,
-            chain_hash=head,
-            signature=self.key.sign(signed),
+            number=1, first_sequence=first, reports=raws, chain_hash=head, signature=self.key.sign(signed)
         )
 
     async def report(self, sequence: int, **body: Any) -> None:
         await self.say(report=nodelink_pb2.Report(sequence=sequence, **body))
 
     async def report_version(self, sequence: int, version: str) -> None:
-        await self.report(
-            sequence, actual_state=node_pb2.ActualState(components=running_app(version))
-        )
+        await self.report(sequence, actual_state=node_pb2.ActualState(components=running_app(version)))
 
     async def hear(self, kind: str = "") -> Any:
         """Returns the next frame, or the next one of `kind`."""
@@ -146,11 +140,7 @@ def proof_of(
 
 
 def batch_of(
-    node: str,
-    source: str,
-    *reports: nodelink_pb2.Report,
-    key: Ed25519Signer | None = None,
-    first: int | None = None,
+    node: str, source: str, *reports: nodelink_pb2.Report, key: Ed25519Signer | None = None, first: int | None = None
 ) -> nodelink_pb2.ReplayChunk:
     """Returns signed reports, as an agent gives them to a relay that stores them."""
     first = reports[0].sequence if first is None else first
@@ -160,11 +150,7 @@ def batch_of(
         head = chain_next(head, raw)
     signed = custody_message(first + len(raws) - 1, head)
     return nodelink_pb2.ReplayChunk(
-        number=1,
-        first_sequence=first,
-        reports=raws,
-        chain_hash=head,
-        signature=(key or key_of(node)).sign(signed),
+        number=1, first_sequence=first, reports=raws, chain_hash=head, signature=(key or key_of(node)).sign(signed)
     )
 
 
@@ -172,11 +158,7 @@ class ScriptedRelay:
     """The relay's side of its stream."""
 
     def __init__(
-        self,
-        controller: Controller,
-        relay: str = "relay-1",
-        source: str = "rs1",
-        shown: Credentials | None = None,
+        self, controller: Controller, relay: str = "relay-1", source: str = "rs1", shown: Credentials | None = None
     ) -> None:
         self.relay = relay
         self.source = source

@@ -74,12 +74,7 @@ def held_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_later_stages_have_priority_and_each_stage_is_fifo() -> None:
     places, begun = AdmissionSlots(), list[Step]()
     holders = await occupy(places)
-    stages = (
-        ReconnectStage.HELLO,
-        ReconnectStage.PROOF,
-        ReconnectStage.HELLO,
-        ReconnectStage.REPLAY,
-    )
+    stages = (ReconnectStage.HELLO, ReconnectStage.PROOF, ReconnectStage.HELLO, ReconnectStage.REPLAY)
     steps = [Step(places, stage, begun) for stage in stages]
     for count, holder in enumerate(holders[: len(steps)], 1):
         holder.end.set()
@@ -141,13 +136,7 @@ async def test_agent_with_a_short_timeout_is_answered_in_time() -> None:
     busy = [each for each in refusals if isinstance(each, ConnectionRejected)]
     assert [each.reason for each in busy] == [nodelink_pb2.LINK_END_BUSY] * 100
     retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
-    assert (
-        0
-        <= retries_s[0]
-        < 10_000 / RECONNECTS_PER_S / 2
-        < retries_s[-1]
-        <= 10_000 / RECONNECTS_PER_S
-    )
+    assert 0 <= retries_s[0] < 10_000 / RECONNECTS_PER_S / 2 < retries_s[-1] <= 10_000 / RECONNECTS_PER_S
     assert not patient.done()
     holders[0].end.set()
     await patient

@@ -55,14 +55,11 @@ def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:
     return [
         record
         for item in controller.replica.state.audits
-        if (record := item.write.body()).action == "node.attest"
-        and record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
+        if (record := item.write.body()).action == "node.attest" and record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
     ]
 
 
-async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(
-    served: Controller,
-) -> None:
+async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     entry = recorded(served)
@@ -113,10 +110,7 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Co
     await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=CHANGED))
     await until(lambda: state_of(served) == FAILED)
     finding = recorded(served).findings[0]
-    assert (finding.register, finding.reason) == (
-        "program",
-        attestation_pb2.FINDING_REASON_BASELINE_MISMATCH,
-    )
+    assert (finding.register, finding.reason) == ("program", attestation_pb2.FINDING_REASON_BASELINE_MISMATCH)
     assert finding.parts[0].name == "main.py"
     assert finding.parts[0].digest == f"sha256:{CHANGED.hex()}"
     lived = served.body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
@@ -156,11 +150,7 @@ async def test_invalid_statement_is_rejected_and_audited(served: Controller, wro
         case "scheme":
             said.scheme = "tpm2"
     await agent.say(attestation=said)
-    reasons = {
-        "nonce": "UNSOLICITED",
-        "parts": "PARTS_CONTRADICT",
-        "scheme": "SCHEME_UNKNOWN",
-    }
+    reasons = {"nonce": "UNSOLICITED", "parts": "PARTS_CONTRADICT", "scheme": "SCHEME_UNKNOWN"}
     await until(lambda: refusals(served))
     assert [each.reason for each in refusals(served)] == [reasons.get(wrong, "BAD_SIGNATURE")]
     assert state_of(served) == 0
@@ -259,9 +249,7 @@ async def test_verification_expires(served: Controller) -> None:
     later = recorded(served)
     later.expire_time.CopyFrom(later.last_verified_time)
     await served.submit(
-        lambda proposal: proposal.write(
-            ROOT, "nodes/n1", ATTESTATION, later, principal="controller:test"
-        )
+        lambda proposal: proposal.write(ROOT, "nodes/n1", ATTESTATION, later, principal="controller:test")
     )
     await until(lambda: state_of(served) == EXPIRED)
     assert recorded(served).reason == "TOO_OLD"
@@ -282,9 +270,7 @@ async def test_temporary_clock_jump_does_not_expire_a_verification(
     assert state_of(served) == VERIFIED
 
 
-async def test_measurements_accepted_by_digest_pass_verification(
-    directory: Directory,
-) -> None:
+async def test_measurements_accepted_by_digest_pass_verification(directory: Directory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
         await expect(served, "program")
@@ -294,9 +280,7 @@ async def test_measurements_accepted_by_digest_pass_verification(
         await until(lambda: state_of(served) == FAILED)
         await served.stub.AcceptMeasurements(
             attestation_pb2.AcceptMeasurementsRequest(
-                name="nodes/n1",
-                measurements_digest=recorded(served).measurements_digest,
-                reason="the new release",
+                name="nodes/n1", measurements_digest=recorded(served).measurements_digest, reason="the new release"
             )
         )
         await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=CHANGED))

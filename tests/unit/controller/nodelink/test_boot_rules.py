@@ -30,14 +30,10 @@ async def release(controller: Controller, name: str, *, is_unified: bool = False
     boot = replay(*read_boot(name))
     *loaders, kernel = boot.programs
     spec = ArtifactSpec(component="linux", version=name, digest=kernel)
-    spec.measurements.kernels.add(
-        digest=kernel, embeds_initrd=is_unified, embeds_command_line=is_unified
-    )
+    spec.measurements.kernels.add(digest=kernel, embeds_initrd=is_unified, embeds_command_line=is_unified)
     for loader in loaders:
         spec.measurements.boot_loaders.add(digest=loader)
-    await write(
-        controller, f"artifacts/{name}", **build_verified_artifact(controller.state, ROOT, spec)
-    )
+    await write(controller, f"artifacts/{name}", **build_verified_artifact(controller.state, ROOT, spec))
     return boot
 
 
@@ -59,31 +55,23 @@ async def test_rule_requires_exactly_the_pcrs_that_it_reads(
         assert f"PCR {pcr}" in boot.message
 
 
-async def test_grub_verdict_states_that_initrd_and_command_line_are_not_covered(
-    served: Controller,
-) -> None:
+async def test_grub_verdict_states_that_initrd_and_command_line_are_not_covered(served: Controller) -> None:
     await release(served, "debian12-grub")
     verdict = appraise(served, replay(*read_boot("debian12-grub-other-initrd")))
     assert (verdict.findings, verdict.uncovered_parts) == ((), UNCOVERED_WITH_GRUB)
 
 
-async def test_unified_image_covers_initrd_and_command_line_under_the_kernel_rule(
-    served: Controller,
-) -> None:
+async def test_unified_image_covers_initrd_and_command_line_under_the_kernel_rule(served: Controller) -> None:
     boot = await release(served, "debian13-uki", is_unified=True)
     assert appraise(served, boot).uncovered_parts == (
         "firmware",
         "boot-time additions to the kernel image",
         "root file system",
     )
-    assert {"kernel", *UNCOVERED_WITH_GRUB} < set(
-        appraise(served, boot, SECURE_BOOT).uncovered_parts
-    )
+    assert {"kernel", *UNCOVERED_WITH_GRUB} < set(appraise(served, boot, SECURE_BOOT).uncovered_parts)
 
 
-async def test_measuring_a_unified_image_does_not_improve_a_grub_verdict(
-    served: Controller,
-) -> None:
+async def test_measuring_a_unified_image_does_not_improve_a_grub_verdict(served: Controller) -> None:
     image = (await release(served, "debian13-uki", is_unified=True)).programs[-1]
     boot = await release(served, "debian13-grub")
     *loaders, kernel = boot.programs

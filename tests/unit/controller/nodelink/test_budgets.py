@@ -72,9 +72,7 @@ async def deposited(served: Controller, reports: list[Report]) -> None:
     await relay.bring(0, "n1", "s1")
     await recorded_of(served, "n1")
     await relay.close(0)
-    await relay.say(
-        deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch_of("n1", "s1", *reports))
-    )
+    await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch_of("n1", "s1", *reports)))
     assert (await relay.hear_kind("deposit")).sequence == reports[-1].sequence
 
 
@@ -88,12 +86,7 @@ async def was_last_heard(served: Controller, ago_ms: int) -> None:
     body = node_pb2.ActualState()
     await served.submit(
         lambda p: p.write(
-            ROOT,
-            "nodes/n1",
-            ACTUAL_STATE,
-            body,
-            principal="node:n1",
-            report=("s0", 1, p.wall_ms - ago_ms),
+            ROOT, "nodes/n1", ACTUAL_STATE, body, principal="node:n1", report=("s0", 1, p.wall_ms - ago_ms)
         )
     )
 
@@ -112,17 +105,13 @@ async def test_reports_over_the_budget_are_acknowledged_and_counted(
 
 
 @WAYS
-async def test_event_that_exceeds_event_limits_is_not_written(
-    served: Controller, send: Callable[..., Any]
-) -> None:
+async def test_event_that_exceeds_event_limits_is_not_written(served: Controller, send: Callable[..., Any]) -> None:
     await send(served, [*events(1, text="x" * 501), *events(1, first=2)])
     assert (reports_written(served), counts(served).invalid) == (1, 1)
 
 
 @WAYS
-async def test_invalid_values_do_not_reach_the_log(
-    served: Controller, send: Callable[..., Any]
-) -> None:
+async def test_invalid_values_do_not_reach_the_log(served: Controller, send: Callable[..., Any]) -> None:
     state = node_pb2.ActualState(components=running_app("1"))
     state.report_time.seconds = 10**12
     app_state(state).configuration.update({"level": math.nan, "port": 1})
@@ -148,9 +137,7 @@ async def test_new_link_source_or_leader_does_not_refill_the_budget(directory: D
         assert counts(served).over_budget == 80 - written
 
 
-async def test_drop_counters_cannot_flood_the_log(
-    served: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_drop_counters_cannot_flood_the_log(served: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
     await replayed(served, events(20))
     before = counts(served)
@@ -169,9 +156,7 @@ async def test_dropped_large_reports_are_not_delayed_individually(
     assert counts(served).invalid == 3
 
 
-async def test_failover_does_not_truncate_a_long_offline_backlog(
-    directory: Directory,
-) -> None:
+async def test_failover_does_not_truncate_a_long_offline_backlog(directory: Directory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
         await was_last_heard(served, DAY_MS)
@@ -181,9 +166,7 @@ async def test_failover_does_not_truncate_a_long_offline_backlog(
         assert (reports_written(served), counts(served)) == (600, None)
 
 
-async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(
-    directory: Directory,
-) -> None:
+async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(directory: Directory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
         relay = ScriptedRelay(served)
@@ -218,18 +201,13 @@ async def test_node_without_a_backlog_accumulates_no_credit(served: Controller) 
 async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path: Path) -> None:
     async with Directory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as served:
         await served.create_node("n1")
-        states = [
-            node_pb2.ActualState(components=running_app(version, {"text": "x" * 60_000}))
-            for version in "123"
-        ]
+        states = [node_pb2.ActualState(components=running_app(version, {"text": "x" * 60_000})) for version in "123"]
         await replayed(served, [Report(sequence=1, actual_state=each) for each in states])
         assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "3"
         assert counts(served).over_budget == 1
 
 
-async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(
-    served: Controller,
-) -> None:
+async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(served: Controller) -> None:
     chunks = [random.randbytes(20_000) for _ in range(5)]
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -263,8 +241,6 @@ async def test_extreme_numbers_in_hello_and_heartbeat_are_tolerated(served: Cont
     assert await agent.hear("heartbeat_ack")
     await leave(served, agent)
     await served.clock.advance(seconds=MAX_CONNECT_S)
-    await until(
-        lambda: (state := served.body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason
-    )
+    await until(lambda: (state := served.body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason)
     reply = await served.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
     assert reply.node.connectivity.quality.rtt.seconds <= 3600

@@ -14,14 +14,7 @@ from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import (
-    asking,
-    deliveries,
-    issue,
-    reached,
-    read,
-    result,
-)
+from tests.unit.controller.nodelink.command_steps import asking, deliveries, issue, reached, read, result
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
@@ -32,9 +25,7 @@ INDETERMINATE = command_pb2.DELIVERY_STATE_INDETERMINATE
 AT_MOST_ONCE = command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
 
 
-async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(
-    directory: Directory,
-) -> None:
+async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         agent = ScriptedAgent(first)
@@ -53,10 +44,7 @@ async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_ne
         await agent.say(result=result(once.id, pong="after all"))
         await agent.hear("result_ack")
         delivery = (await deliveries(second, once.name))[0]
-        assert (delivery.state, delivery.late_result) == (
-            command_pb2.DELIVERY_STATE_SUCCEEDED,
-            True,
-        )
+        assert (delivery.state, delivery.late_result) == (command_pb2.DELIVERY_STATE_SUCCEEDED, True)
         assert (delivery.reason, delivery.attempts) == ("", 1)
 
 
@@ -72,9 +60,7 @@ async def test_queued_commands_survive_failover(directory: Directory) -> None:
         assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
 
 
-async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(
-    served: Controller,
-) -> None:
+async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     command = await issue(served, "n1")
@@ -128,9 +114,7 @@ async def test_nothing_is_sent_before_its_commit_is_durable(served: Controller) 
     assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
-async def test_log_outage_delays_reports_and_commands_without_losing_any(
-    served: Controller,
-) -> None:
+async def test_log_outage_delays_reports_and_commands_without_losing_any(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     command = await issue(served, "n1")

@@ -4,29 +4,19 @@ from __future__ import annotations
 
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
-from federation.events.aspects import (
-    DELIVERY,
-)
+from federation.events.aspects import DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import (
-    SUCCEEDED,
-    deliveries,
-    issue,
-    reached,
-    result,
-)
+from tests.unit.controller.nodelink.command_steps import SUCCEEDED, deliveries, issue, reached, result
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 
-async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
-    served: Controller,
-) -> None:
+async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     command = await issue(served, "n1")

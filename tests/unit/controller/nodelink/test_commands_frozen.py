@@ -27,9 +27,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
         command_pb2.Action(run_script=command_pb2.RunScript(script="clean")),
     ],
 )
-async def test_mutating_actions_wait_until_the_freeze_ends(
-    served: Controller, action: command_pb2.Action
-) -> None:
+async def test_mutating_actions_wait_until_the_freeze_ends(served: Controller, action: command_pb2.Action) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
     # The emergency of somebody who has a role only below the root.
@@ -59,9 +57,7 @@ async def test_mutating_actions_wait_until_the_freeze_ends(
 
 async def set_root(served: Controller, **fields: Any) -> None:
     spec = domain_pb2.DomainSpec(**fields)
-    await served.submit(
-        lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
-    )
+    await served.submit(lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice"))
 
 
 async def test_restart_does_not_wait_for_a_maintenance_window(served: Controller) -> None:

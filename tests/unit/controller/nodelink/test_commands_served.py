@@ -12,13 +12,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.fleet.commands.issuing import MAX_ACTION_BYTES
 from controller.fleet.commands.messages import UNCONFIRMED_REASON
 from controller.fleet.state_view import timestamp
-from federation.events.aspects import (
-    COMMAND,
-    DELIVERY,
-    DOMAIN_SPEC,
-    LIFECYCLE,
-    LINK_STATE,
-)
+from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
@@ -106,9 +100,7 @@ async def test_a_command_waits_for_its_node(served: Controller) -> None:
     assert (await agent.hear("command")).command.command_id == command.id
 
 
-async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(
-    served: Controller,
-) -> None:
+async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(served: Controller) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
 
@@ -118,9 +110,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(
     await served.submit(declare)
     agent = ScriptedAgent(served)
     await agent.greet()
-    apply = command_pb2.ApplyConfig(
-        components={"app": command_pb2.ApplyComponent(document=Struct())}
-    )
+    apply = command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
     action = command_pb2.Action(apply_config=apply)
     waiting = await issue(served, "n1", action=action)
     await until(lambda: served.body(ROOT, f"commands/{waiting.id}/n1", DELIVERY) is not None)
@@ -240,9 +230,7 @@ async def test_retried_request_returns_the_same_command(served: Controller) -> N
     assert again.receipt.repeated_request
     other = await issue(served, "n1", request_id="r2")
     assert other.id != first.command.id
-    code, info, _ = await refusal(
-        served.stub.IssueCommand(asking("n1", request_id="r1", semantics=AT_MOST_ONCE))
-    )
+    code, info, _ = await refusal(served.stub.IssueCommand(asking("n1", request_id="r1", semantics=AT_MOST_ONCE)))
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
 
@@ -256,9 +244,7 @@ async def test_validate_only_checks_and_writes_nothing(served: Controller) -> No
 async def test_invalid_commands_are_rejected_with_a_reason(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     big = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(
-            components={"app": command_pb2.ApplyComponent(document=Struct())}
-        )
+        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
     )
     big.apply_config.components["app"].document.update({"x": "y" * MAX_ACTION_BYTES})
     bad = grpc.StatusCode.INVALID_ARGUMENT
@@ -269,16 +255,8 @@ async def test_invalid_commands_are_rejected_with_a_reason(served: Controller) -
         (asking("n1", ttl=lasting(31 * 24 * 3600)), bad, "30 days"),
         (asking("n1", ttl=lasting(-1)), bad, "positive"),
         (asking("n1", "n7", "n8"), grpc.StatusCode.NOT_FOUND, "n7, n8"),
-        (
-            asking(targets=command_pb2.Targets(domain="nowhere")),
-            grpc.StatusCode.NOT_FOUND,
-            "nowhere",
-        ),
-        (
-            asking(targets=command_pb2.Targets(domain="edge-a1")),
-            grpc.StatusCode.NOT_FOUND,
-            "no nodes",
-        ),
+        (asking(targets=command_pb2.Targets(domain="nowhere")), grpc.StatusCode.NOT_FOUND, "nowhere"),
+        (asking(targets=command_pb2.Targets(domain="edge-a1")), grpc.StatusCode.NOT_FOUND, "no nodes"),
     ):
         code, _, message = await refusal(served.stub.IssueCommand(request))
         assert code == expected, message
@@ -286,9 +264,7 @@ async def test_invalid_commands_are_rejected_with_a_reason(served: Controller) -
     assert list(served.replica.state.iter_subjects(ROOT, "commands")) == []
 
 
-async def test_command_has_one_record_per_domain_and_waits_for_remote_controllers(
-    served: Controller,
-) -> None:
+async def test_command_has_one_record_per_domain_and_waits_for_remote_controllers(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     await served.declare("cluster-1", parent="edge-a1")
     await served.create_node("n2", "edge-a1")
@@ -320,9 +296,7 @@ async def test_commands_are_delivered_in_a_domain_created_at_runtime(served: Con
     assert (await agent.hear("command")).command.command_id == command.id
 
 
-async def test_new_controller_of_a_domain_takes_over_its_commands(
-    served: Controller,
-) -> None:
+async def test_new_controller_of_a_domain_takes_over_its_commands(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     await served.create_node("n2", "edge-a1")
     command = await issue(served, "n2", ttl=lasting(0.05))
@@ -348,18 +322,14 @@ async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(served: 
     assert delivery.output["pong"] == "late"
 
 
-async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(
-    served: Controller,
-) -> None:
+async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(served: Controller) -> None:
     await served.create_node("n2")
     agent = ScriptedAgent(served)
     await agent.greet()
     command = await issue(served, "n1", "n2", request_id="r1")
     await agent.hear("command")
     await reached(served, command.name, DISPATCHED)
-    cancel = command_pb2.CancelCommandRequest(
-        name=command.name, request_id="r2", reason="wrong zone"
-    )
+    cancel = command_pb2.CancelCommandRequest(name=command.name, request_id="r2", reason="wrong zone")
     reply = await served.stub.CancelCommand(cancel)
     assert reply.command.cancel_requested
     assert reply.command.cancel_reason == "wrong zone"
@@ -369,9 +339,7 @@ async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(
     said = nodelink_pb2.CommandResult(command_id=command.id, state=CANCELLED)
     await agent.say(result=said)
     await reached(served, command.name, CANCELLED)
-    code, _, message = await refusal(
-        served.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name))
-    )
+    code, _, message = await refusal(served.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name)))
     assert (code, "has already finished" in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
 
 
@@ -414,13 +382,9 @@ async def test_quarantined_node_accepts_only_read_only_commands(served: Controll
     agent = ScriptedAgent(served)
     await agent.greet()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
-    await served.submit(
-        lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, quarantined, principal="user:test")
-    )
+    await served.submit(lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, quarantined, principal="user:test"))
     apply = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(
-            components={"app": command_pb2.ApplyComponent(document=Struct())}
-        )
+        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
     )
     refused = await issue(served, "n1", action=apply)
     delivery = await reached(served, refused.name, REJECTED)
@@ -430,9 +394,7 @@ async def test_quarantined_node_accepts_only_read_only_commands(served: Controll
     assert frame.command.command_id == ping.id
 
 
-async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(
-    served: Controller,
-) -> None:
+async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(served: Controller) -> None:
     agents = await three_agents(served)
     for agent in (agents[0], agents[2]):
         await agent.greet()
@@ -455,9 +417,7 @@ async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(
     reply = await served.stub.IssueCommand(request)
     assert reply.command.target_count == 3
     assert list(reply.forecasts) == [
-        command_pb2.TargetForecast(
-            domain=ROOT, ready_count=1, waiting_count=1, isolated_count=1, maintenance_count=1
-        )
+        command_pb2.TargetForecast(domain=ROOT, ready_count=1, waiting_count=1, isolated_count=1, maintenance_count=1)
     ]
     assert not (await served.stub.ListCommands(command_pb2.ListCommandsRequest())).commands
 

@@ -49,17 +49,7 @@ def change(number: int, node: str = "n1") -> ModeChange:
 
 
 def link(node: str, heard_s: float) -> Link:
-    return Link(
-        node,
-        "zone",
-        "s1",
-        "run",
-        NodeSession(b"t"),
-        nodelink_pb2.Fence(),
-        heard_s,
-        lambda: True,
-        TIMING,
-    )
+    return Link(node, "zone", "s1", "run", NodeSession(b"t"), nodelink_pb2.Fence(), heard_s, lambda: True, TIMING)
 
 
 def test_a_token_bucket_allows_a_burst_and_then_its_rate() -> None:
@@ -142,9 +132,7 @@ def test_sweep_closes_only_links_of_silent_nodes() -> None:
     assert ended["silent"].reason == "heartbeats_missed"
 
 
-def test_fleet_wide_change_needs_few_checks_per_node(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_fleet_wide_change_needs_few_checks_per_node(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = 0
     remembered: weakref.WeakSet[TokenBucket] = weakref.WeakSet()
 
@@ -247,11 +235,7 @@ def test_node_that_changes_again_keeps_its_place_in_the_queue() -> None:
 
 @given(
     st.lists(
-        st.tuples(
-            st.sets(st.sampled_from("abcd")),
-            st.sampled_from([1, 500, 550, 2000]),
-            st.integers(1, 3),
-        ),
+        st.tuples(st.sets(st.sampled_from("abcd")), st.sampled_from([1, 500, 550, 2000]), st.integers(1, 3)),
         min_size=10,
     )
 )

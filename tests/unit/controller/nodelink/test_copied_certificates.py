@@ -136,9 +136,7 @@ async def stray(served: Controller, run: str) -> None:
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
 
 
-async def test_duplicate_that_connects_to_another_controller_is_reported_there(
-    zone: Controller,
-) -> None:
+async def test_duplicate_that_connects_to_another_controller_is_reported_there(zone: Controller) -> None:
     zone.scripted.up = {f"{ZONE}-control"}
     await stray(zone, "copy")
     assert incident(zone, ZONE) is None
@@ -156,9 +154,7 @@ async def test_same_agent_at_the_wrong_controller_is_not_a_duplicate(zone: Contr
     assert incident(zone, ZONE) is None
 
 
-async def test_nothing_is_reported_while_the_nodes_controller_is_unreachable(
-    zone: Controller,
-) -> None:
+async def test_nothing_is_reported_while_the_nodes_controller_is_unreachable(zone: Controller) -> None:
     for _ in range(3):
         await stray(zone, "copy")
     assert incident(zone, ZONE) is None

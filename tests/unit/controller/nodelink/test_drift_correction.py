@@ -54,9 +54,7 @@ async def report_drift(controller: Controller, node: str = "n1", domain: str = R
     await write(controller, f"nodes/{node}", domain, actual_state=actual)
 
 
-async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_change(
-    served: Controller,
-) -> None:
+async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_change(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0", log="info")
     agent = ScriptedAgent(served)
@@ -81,19 +79,12 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     assert await desired(agent) == expected
 
 
-async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(
-    served: Controller,
-) -> None:
+async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(served: Controller) -> None:
     spec = artifact_pb2.ArtifactSpec(
-        component="app",
-        version="2.0",
-        digest=f"sha256:{'1' * 64}",
-        irreversible_reason="new schema",
+        component="app", version="2.0", digest=f"sha256:{'1' * 64}", irreversible_reason="new schema"
     )
     await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
-    await write(
-        served, "nodes/n1", actual_state=node_pb2.ActualState(components=running_app("2.0"))
-    )
+    await write(served, "nodes/n1", actual_state=node_pb2.ActualState(components=running_app("2.0")))
     await correct(served)
     await declare_version(served, "1.1")
     agent = ScriptedAgent(served)
@@ -121,9 +112,7 @@ async def test_changes_made_while_offline_are_sent_after_the_backlog(served: Con
     assert heard[-1].desired_state.components["app"].target_version == "2.0.0"
 
 
-async def test_without_drift_correction_a_spec_is_sent_while_it_is_not_applied(
-    served: Controller,
-) -> None:
+async def test_without_drift_correction_a_spec_is_sent_while_it_is_not_applied(served: Controller) -> None:
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -151,9 +140,7 @@ async def test_the_same_state_is_not_sent_twice(served: Controller) -> None:
     assert await agent.hears_nothing_for(QUIET_S)
 
 
-async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
-    served: Controller,
-) -> None:
+async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
@@ -168,9 +155,7 @@ async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
     assert not (await desired(missed_it)).components
 
 
-async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(
-    served: Controller,
-) -> None:
+async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     for transition in (LifecycleTrigger.ENROLL, LifecycleTrigger.ACTIVATE):
@@ -189,9 +174,7 @@ async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(
     assert await agent.hears_nothing_for(QUIET_S)
 
 
-async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze(
-    served: Controller,
-) -> None:
+async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
@@ -220,9 +203,7 @@ async def test_domains_inherit_and_can_override_drift_correction(served: Control
     assert not (await desired(apart)).components
 
 
-async def test_a_node_behind_a_relay_gets_its_desired_state(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_a_node_behind_a_relay_gets_its_desired_state(served: Controller, relay: ScriptedRelay) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     await relay.bring(0, "n1")

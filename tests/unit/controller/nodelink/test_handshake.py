@@ -25,18 +25,12 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
     known = MemoryController("global-control", ROOT, root)
     known.submit(
         lambda p: p.write(
-            ROOT,
-            f"domains/{ROOT}",
-            GENESIS,
-            genesis_of(root, "global-control", known.signer),
-            principal="user:root",
+            ROOT, f"domains/{ROOT}", GENESIS, genesis_of(root, "global-control", known.signer), principal="user:root"
         )
     )
     state = FederationState("global-control", Ed25519Verifier(), root.public_key)
     enrollment = OpenEnrollment(True, TokenBucket(10, 10, 0.0), state)
-    journal: Any = SimpleNamespace(
-        identity=SimpleNamespace(domain=ROOT, controller="global-control"), state=state
-    )
+    journal: Any = SimpleNamespace(identity=SimpleNamespace(domain=ROOT, controller="global-control"), state=state)
     with pytest.raises(ConnectionRejected, match="until it has completed its first sync"):
         enrollment.check(journal, HELLO, 1.0)
     state.replace_with(known.state)

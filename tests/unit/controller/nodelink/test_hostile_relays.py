@@ -43,9 +43,7 @@ FORGED = fence(epoch=1_000_000, controller=CONTROLLER)
 
 @pytest.fixture
 def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
-    return Directory(
-        tmp_path / "controller", certificate_tree, enrollment="open", heartbeat_interval_s=0.1
-    )
+    return Directory(tmp_path / "controller", certificate_tree, enrollment="open", heartbeat_interval_s=0.1)
 
 
 @pytest.fixture
@@ -116,10 +114,7 @@ async def test_node_works_through_an_honest_relay(
         nonces.add(request.heartbeat.nonce)
         return [request]
 
-    async with (
-        thief(served, carrying(served, note)) as relay,
-        node(served, tmp_path, relay, on_linked=linked.append),
-    ):
+    async with thief(served, carrying(served, note)) as relay, node(served, tmp_path, relay, on_linked=linked.append):
         await answers_its_controller(served)
         await until(lambda: len(nonces) > 3)  # Each answer makes the agent take a new one.
     assert linked == [relay]
@@ -132,10 +127,7 @@ async def test_relay_cannot_impersonate_the_controller(served: Controller, tmp_p
         yield Response(fence=FORGED, command=command("forged"))
 
     linked = list[str]()
-    async with (
-        thief(served, play) as relay,
-        node(served, tmp_path, relay, on_linked=linked.append) as database,
-    ):
+    async with thief(served, play) as relay, node(served, tmp_path, relay, on_linked=linked.append) as database:
         await until(lambda: linked)
         assert linked == [served.address]
         await answers_its_controller(served)
@@ -143,9 +135,7 @@ async def test_relay_cannot_impersonate_the_controller(served: Controller, tmp_p
         assert database.node(NODE)["frames_refused"] == 1
 
 
-async def test_node_retains_reports_that_a_relay_has_buffered(
-    served: Controller, tmp_path: Path
-) -> None:
+async def test_node_retains_reports_that_a_relay_has_buffered(served: Controller, tmp_path: Path) -> None:
     batches: list[nodelink_pb2.ReplayChunk] = []
 
     async def keep(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
@@ -245,10 +235,7 @@ async def test_relay_cannot_tamper_with_part_of_the_proof(
     more: dict[str, Any] = {"encryption_key": lambda: key, "on_linked": linked.append}
     async with node(served, tmp_path, **more):
         await answers_its_controller(served)
-    async with (
-        thief(served, carrying(served, spoiled)) as relay,
-        node(served, tmp_path, relay, **more),
-    ):
+    async with thief(served, carrying(served, spoiled)) as relay, node(served, tmp_path, relay, **more):
         await until(lambda: len(linked) == 2)
         assert fact(served, AGENT_KEY).encryption_key.public_key == key
         assert fact(served, RECONNECT_INCIDENT) is None
@@ -256,10 +243,7 @@ async def test_relay_cannot_tamper_with_part_of_the_proof(
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])
 async def test_command_that_a_relay_delays_past_expiry_does_not_run(
-    served: Controller,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    confirmation_interval_s: float,
+    served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirmation_interval_s: float
 ) -> None:
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", confirmation_interval_s)
     carry, results = carrying(served, lambda request: [request]), list[int]()
@@ -312,18 +296,13 @@ async def test_seals_survive_controller_certificate_renewal_and_a_move(
             yield frame
 
     await served.declare("hall")
-    async with (
-        thief(served, note) as relay,
-        node(served, tmp_path, relay, on_linked=linked.append, direct=False),
-    ):
+    async with thief(served, note) as relay, node(served, tmp_path, relay, on_linked=linked.append, direct=False):
         await answers_its_controller(served)
         certificate_tree.leaf(ROOT, Kind.CONTROLLER, CONTROLLER, into=held.files.certificate.parent)
         assert held.reload()
         await answers_its_controller(served)
         assert len(linked) == 1
-        await served.submit(
-            lambda p: move_node(p, f"nodes/{NODE}", ROOT, "hall", principal="user:test")
-        )
+        await served.submit(lambda p: move_node(p, f"nodes/{NODE}", ROOT, "hall", principal="user:test"))
         await until(lambda: len(linked) == 2)
         await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
     assert leaves[0] != leaves[-1] == to_der(held.current.leaf)

@@ -13,13 +13,7 @@ from controller.auth.active_calls import ClientRejected
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling import sliced_scan
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    AGENT_KEY,
-    LINK_STATE,
-    RECONNECT_INCIDENT,
-    REVOCATION,
-)
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, LINK_STATE, RECONNECT_INCIDENT, REVOCATION
 from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
@@ -31,12 +25,7 @@ from tests.components import app_state, running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.scripted_links import (
-    ScriptedAgent,
-    ScriptedRelay,
-    batch_of,
-    report,
-)
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of, report
 from tools.lab.waiting import until
 
 IDENTITY = nodelink_pb2.LINK_END_IDENTITY
@@ -77,9 +66,7 @@ async def refused(served: Controller, answer: Any, word: str, of: str = "n1") ->
     return await until(lambda: incident(served, of))
 
 
-async def test_key_is_pinned_with_its_endorsing_certificate(
-    served: Controller, own: Credentials
-) -> None:
+async def test_key_is_pinned_with_its_endorsing_certificate(served: Controller, own: Credentials) -> None:
     assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
     key = pinned(served)
     assert key.public_key == key_of("n1").public_key
@@ -87,21 +74,14 @@ async def test_key_is_pinned_with_its_endorsing_certificate(
     assert key.certificate_identity == f"spiffe://souverix.test/{ROOT}/node/n1"
 
 
-async def test_relay_forwards_the_nodes_voucher(
-    served: Controller, relay: ScriptedRelay, own: Credentials
-) -> None:
+async def test_relay_forwards_the_nodes_voucher(served: Controller, relay: ScriptedRelay, own: Credentials) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
     assert pinned(served).certificate == fingerprint(own.leaf)
 
 
-async def test_relayed_node_without_a_voucher_is_rejected(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_relayed_node_without_a_voucher_is_rejected(served: Controller, relay: ScriptedRelay) -> None:
     found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
-    assert (found.kind, found.reason) == (
-        reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
-        "VOUCHER_MISSING",
-    )
+    assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED, "VOUCHER_MISSING")
     assert found.relay == "relay-1"
     assert pinned(served) is None
 
@@ -118,9 +98,7 @@ async def test_relay_cannot_endorse_a_node_with_a_different_certificate(
     assert pinned(served) is None
 
 
-async def test_hello_with_another_nodes_name_raises_an_incident_for_the_caller(
-    served: Controller,
-) -> None:
+async def test_hello_with_another_nodes_name_raises_an_incident_for_the_caller(served: Controller) -> None:
     await served.create_node("n2")
     answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n2")).greet()
     found = await refused(served, answer, "WRONG_CERTIFICATE", "n2")
@@ -134,25 +112,19 @@ async def test_caller_that_is_not_a_local_node_is_only_audited(served: Controlle
     assert incident(served) is None
 
 
-async def test_one_caller_cannot_exhaust_the_incident_limit(
-    served: Controller, own: Credentials
-) -> None:
+async def test_one_caller_cannot_exhaust_the_incident_limit(served: Controller, own: Credentials) -> None:
     await ScriptedAgent(served, shown=own).greet()
     for _ in range(15):
         await ScriptedAgent(served, shown=own, key=Ed25519Signer.generate()).greet()
     assert len(audited(served, "node.reconnect")) == 10
 
 
-async def test_relay_certificate_endorses_the_relays_own_node(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_relay_certificate_endorses_the_relays_own_node(served: Controller, relay: ScriptedRelay) -> None:
     shown = served.leaf(Kind.RELAY, "relay-1")
     assert (await relay.bring(0, "relay-1", vouching=shown)).HasField("welcome")
 
 
-async def test_voucher_from_another_handshake_is_rejected(
-    served: Controller, own: Credentials
-) -> None:
+async def test_voucher_from_another_handshake_is_rejected(served: Controller, own: Credentials) -> None:
     """What a relay heard once: the certificate is right, and the signature is over another nonce."""
     first = ScriptedAgent(served, shown=own)
     await first.say(hello=first.hello())
@@ -167,9 +139,7 @@ async def test_voucher_from_another_handshake_is_rejected(
 
 
 @pytest.mark.parametrize("damage", ["certificate", "signature", "both long"])
-async def test_corrupt_voucher_is_rejected(
-    served: Controller, own: Credentials, damage: str
-) -> None:
+async def test_corrupt_voucher_is_rejected(served: Controller, own: Credentials, damage: str) -> None:
     agent = ScriptedAgent(served, shown=own)
     await agent.say(hello=agent.hello())
     proof = agent.proof(await agent.hear())
@@ -191,9 +161,7 @@ async def test_expired_or_untrusted_certificate_cannot_endorse_a_key(
     short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
     served.clock.set_wall_clock(ahead_s=7200)
     answer = await relay.bring(0, "n1", vouching=short)
-    assert (
-        await refused(served, answer, "CERTIFICATE_EXPIRED", "relay-1")
-    ).reason == "CERTIFICATE_EXPIRED"
+    assert (await refused(served, answer, "CERTIFICATE_EXPIRED", "relay-1")).reason == "CERTIFICATE_EXPIRED"
     served.clock.set_wall_clock(ahead_s=0)
     stranger = CertificateTree(directory.path / "stranger").leaf(ROOT, Kind.NODE, "n1").read()
     answer = await relay.bring(1, "n1", vouching=stranger)
@@ -202,9 +170,7 @@ async def test_expired_or_untrusted_certificate_cannot_endorse_a_key(
     assert pinned(served) is None
 
 
-async def test_renewed_certificate_endorses_the_same_key(
-    served: Controller, own: Credentials
-) -> None:
+async def test_renewed_certificate_endorses_the_same_key(served: Controller, own: Credentials) -> None:
     agent = ScriptedAgent(served, shown=own)
     await agent.greet()
     before = pinned(served)
@@ -238,9 +204,7 @@ async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     await renewed.replay(1, *reports)
     assert (await renewed.hear("lock_released")) is not None
     assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
-    assert incident(served).HasField("resolve_time") or await until(
-        lambda: incident(served).HasField("resolve_time")
-    )
+    assert incident(served).HasField("resolve_time") or await until(lambda: incident(served).HasField("resolve_time"))
 
 
 def deposit(version: str) -> relay_pb2.Deposit:
@@ -260,9 +224,7 @@ async def test_deposit_signed_with_an_endorsed_key_is_accepted(
     assert (ack.sequence, ack.problem) == (1, "")
     # As if the key had been pinned in plaintext, and the node had not come by TLS since.
     first_use = reconnect_pb2.AgentKey(public_key=key_of("n1").public_key)
-    await served.submit(
-        lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test")
-    )
+    await served.submit(lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test"))
     await relay.say(deposit=deposit("v1"))
     assert "is not bound to a certificate" in (await relay.hear_kind("deposit")).problem
 
@@ -277,9 +239,7 @@ async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
     spec.certificates.identity.principal = "node:n1"
     spec.certificates.identity.issued_before.FromDatetime(utc_now() + timedelta(seconds=2))
     await served.submit(
-        lambda p: p.write(
-            ROOT, "revocations/identity-node-n1", REVOCATION, spec, principal="user:admin"
-        )
+        lambda p: p.write(ROOT, "revocations/identity-node-n1", REVOCATION, spec, principal="user:admin")
     )
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
@@ -304,9 +264,7 @@ async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
         spec.certificates.fingerprint = fingerprint(certificate.leaf)
         spec.revoke_time.FromDatetime(utc_now())
         subject = f"revocations/sha256-{spec.certificates.fingerprint}"
-        await served.submit(
-            lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin")
-        )
+        await served.submit(lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin"))
 
     later = served.leaf(Kind.NODE, "n1", renewed_from=own.leaf)
     assert (await relay.bring(0, "n1", vouching=later)).HasField("welcome")
@@ -346,16 +304,11 @@ async def test_key_pinned_in_plaintext_is_endorsed_once_tls_is_enabled(
         assert pinned(served).certificate == fingerprint(own.leaf)
         assert pinned(served).public_key == key_of("n1").public_key
         [record] = audited(served, "node.key_bound")
-        assert (record.principal, record.resource) == (
-            "controller:global-control",
-            f"domains/{ROOT}/nodes/n1",
-        )
+        assert (record.principal, record.resource) == ("controller:global-control", f"domains/{ROOT}/nodes/n1")
         assert record.details["certificate"] == fingerprint(own.leaf)
 
 
-async def test_different_key_is_rejected_even_with_a_valid_voucher(
-    served: Controller, own: Credentials
-) -> None:
+async def test_different_key_is_rejected_even_with_a_valid_voucher(served: Controller, own: Credentials) -> None:
     """A host that was set up anew and a stolen certificate look alike: an operator decides."""
     agent = ScriptedAgent(served, shown=own)
     await agent.greet()

@@ -46,9 +46,7 @@ async def test_heartbeat_interval_of_existing_links_follows_the_zone_size(tmp_pa
         assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 15
 
 
-async def test_next_leader_knows_the_zone_size_before_nodes_reconnect(
-    tmp_path: Path,
-) -> None:
+async def test_next_leader_knows_the_zone_size_before_nodes_reconnect(tmp_path: Path) -> None:
     directory = Directory(tmp_path, max_heartbeats_per_s=0.1)
     async with directory.served() as first:
         agents = [await link(first, f"n{number}") for number in range(4)]
@@ -69,9 +67,7 @@ async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: D
         assert await first.hear("heartbeat_timing")
 
 
-async def test_silent_callers_do_not_block_reconnects(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_silent_callers_do_not_block_reconnects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_SLOTS", 1)
     monkeypatch.setattr(admission, "MAX_HOLD_S", 1e6)
     async with Directory(tmp_path, max_replays=1).served() as served:
@@ -88,9 +84,7 @@ async def test_silent_callers_do_not_block_reconnects(
         assert await agent.hear("lock_released")
 
 
-async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(
-    tmp_path: Path,
-) -> None:
+async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(tmp_path: Path) -> None:
     async with Directory(tmp_path, arrivals_per_s=0.1).served() as served:
         await link(served, "n1")
         await served.create_node("n2")
@@ -109,9 +103,7 @@ async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(served: 
     await agent.say(hello=agent.hello())
     challenge = await agent.hear("challenge")
     gone = facts_pb2.Existence(exists=False)
-    await served.replica.journal().submit(
-        lambda p: p.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:alice")
-    )
+    await served.replica.journal().submit(lambda p: p.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:alice"))
     await agent.say(proof=agent.proof(challenge))
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
 

@@ -46,9 +46,7 @@ async def test_known_node_is_welcomed_with_the_leaders_fencing_token(served: Con
     assert fence.fencing_token == served.replica.journal().fencing_token > 0
 
 
-async def test_reconnect_spread_in_the_welcome_grows_with_the_node_count(
-    served: Controller,
-) -> None:
+async def test_reconnect_spread_in_the_welcome_grows_with_the_node_count(served: Controller) -> None:
     for number in range(1, 5):
         await served.create_node(f"n{number}0")
         await ScriptedAgent(served, f"n{number}0").greet()
@@ -144,9 +142,7 @@ async def test_silent_agent_is_disconnected(tmp_path: Path) -> None:
         assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
-async def test_second_agent_is_rejected_while_the_first_is_connected(
-    served: Controller,
-) -> None:
+async def test_second_agent_is_rejected_while_the_first_is_connected(served: Controller) -> None:
     first = ScriptedAgent(served)
     await first.greet()
     refused = await ScriptedAgent(served, source="s2").greet()
@@ -186,9 +182,7 @@ async def test_node_of_another_domain_is_referred_to_its_controller(served: Cont
     assert "edge-a1-control" in refused.goodbye.message
 
 
-async def test_node_of_a_domain_without_a_controller_connects_upstream(
-    served: Controller,
-) -> None:
+async def test_node_of_a_domain_without_a_controller_connects_upstream(served: Controller) -> None:
     await served.declare("cluster-1")
     await served.create_node("n2", "cluster-1", epoch=3)
     welcome = await ScriptedAgent(served, "n2").greet()
@@ -260,9 +254,7 @@ async def test_link_limit_is_enforced(tmp_path: Path) -> None:
         assert refused.goodbye.HasField("retry_after")
 
 
-async def test_agent_that_does_not_read_is_dropped_and_its_slot_freed(
-    served: Controller,
-) -> None:
+async def test_agent_that_does_not_read_is_dropped_and_its_slot_freed(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     link = served.host.node_links.links.get("n1")
@@ -303,9 +295,7 @@ async def test_replica_never_redirects_to_itself(served: Controller) -> None:
     assert await served.replica.leader_hint.address() == ""
 
 
-async def test_losing_leadership_closes_links_and_the_next_fencing_token_is_higher(
-    served: Controller,
-) -> None:
+async def test_losing_leadership_closes_links_and_the_next_fencing_token_is_higher(served: Controller) -> None:
     agent = ScriptedAgent(served)
     first = await agent.greet()
     await served.log.leases[-1].release()

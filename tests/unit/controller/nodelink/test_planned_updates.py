@@ -33,9 +33,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, report
 from tools.lab.waiting import until
 
 
-async def declare_artifact(
-    controller: Controller, version: str, digest: bytes, component: str = "app"
-) -> None:
+async def declare_artifact(controller: Controller, version: str, digest: bytes, component: str = "app") -> None:
     """Declares a version with which the register "program" has another value."""
     spec = artifact_pb2.ArtifactSpec(component=component, version=version)
     value = f"sha256:{extend_register([digest]).hex()}"
@@ -57,17 +55,13 @@ async def attest(controller: Controller, agent: ScriptedAgent, digest: bytes) ->
     await until(lambda: recorded(controller).trigger_time != before)
 
 
-async def test_update_is_recorded_before_sending_and_its_changes_are_accepted(
-    served: Controller,
-) -> None:
+async def test_update_is_recorded_before_sending_and_its_changes_are_accepted(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await declare_artifact(served, "2.0", CHANGED)
     await declare_version(served, "2.0")
     await correct(served)
-    assert (await agent.hear("desired_state")).desired_state.components[
-        "app"
-    ].target_version == "2.0"
+    assert (await agent.hear("desired_state")).desired_state.components["app"].target_version == "2.0"
     (update,) = baseline(served).updates
     assert (update.version, update.artifact) == ("2.0", f"domains/{ROOT}/artifacts/v2")
     await attest(served, agent, CHANGED)
@@ -77,18 +71,14 @@ async def test_update_is_recorded_before_sending_and_its_changes_are_accepted(
     await attest(served, agent, CHANGED)
     assert (state_of(served), recorded(served).reason) == (VERIFIED, "UPDATED")
     (message,) = [
-        record.message
-        for item in served.replica.state.audits
-        if (record := item.write.body()).action == "node.attest"
+        record.message for item in served.replica.state.audits if (record := item.write.body()).action == "node.attest"
     ]
     assert "the update of app to version 2.0 changed program, as declared by domains/" in message
     await attest(served, agent, SOUND)
     assert state_of(served) == FAILED
 
 
-async def test_update_of_another_component_is_also_recorded_and_accepted(
-    served: Controller,
-) -> None:
+async def test_update_of_another_component_is_also_recorded_and_accepted(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await declare_artifact(served, "2.0", CHANGED, component="agent")
@@ -119,9 +109,7 @@ async def test_undesired_version_is_not_accepted(served: Controller) -> None:
     assert state_of(served) == FAILED
 
 
-async def test_manually_installed_desired_version_verifies_once_its_artifact_is_declared(
-    served: Controller,
-) -> None:
+async def test_manually_installed_desired_version_verifies_once_its_artifact_is_declared(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await write(served, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("2.0")))
@@ -138,9 +126,7 @@ async def test_configuration_is_recorded_before_its_command_is_sent(served: Cont
     await agent.greet()
     document = Struct()
     document.update({"mode": "strict"})
-    apply = command_pb2.ApplyConfig(
-        components={"app": command_pb2.ApplyComponent(document=document)}
-    )
+    apply = command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
     await issue(served, "n1", action=command_pb2.Action(apply_config=apply))
     await agent.hear("command")
     (update,) = baseline(served).updates

@@ -15,14 +15,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.components import app_state
 from tests.unit.controller.agent_controllers import Directory
-from tests.unit.controller.nodelink.command_steps import (
-    AT_MOST_ONCE,
-    SUCCEEDED,
-    deliveries,
-    issue,
-    reached,
-    read,
-)
+from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, SUCCEEDED, deliveries, issue, reached, read
 from tests.unit.controller.nodelink.drift_steps import correct, declare_version
 from tests.unit.controller.nodelink.real_agents import fact, give_way
 from tests.unit.node.made_up import NODE, running_agent
@@ -36,10 +29,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     document.update({"mode": "strict"})
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
     directory = Directory(tmp_path / "controller", enrollment="open")
-    async with (
-        directory.served() as served,
-        running_agent(tmp_path / "agent", served.address),
-    ):
+    async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
         await until(lambda: fact(served, "actual_state") is not None)
         assert fact(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
         assert fact(served, "inventory").hostname == NODE

@@ -20,9 +20,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_o
 
 
 @pytest.mark.usefixtures("behind")
-async def test_deposit_is_committed_while_its_node_is_offline(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_deposit_is_committed_while_its_node_is_offline(served: Controller, relay: ScriptedRelay) -> None:
     for _ in range(2):
         ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
@@ -45,11 +43,7 @@ async def test_deposit_is_committed_while_its_node_is_offline(
 )
 @pytest.mark.usefixtures("behind")
 async def test_rejected_deposit_gets_a_reason(
-    served: Controller,
-    relay: ScriptedRelay,
-    node: str,
-    reports: list[nodelink_pb2.Report],
-    problem: str,
+    served: Controller, relay: ScriptedRelay, node: str, reports: list[nodelink_pb2.Report], problem: str
 ) -> None:
     await served.create_node("n2")
     ack = await answered(relay, deposit(*reports, node=node, source="s"))
@@ -88,9 +82,7 @@ def rename(said: relay_pb2.Deposit) -> None:
 
 
 def sign_otherwise(said: relay_pb2.Deposit) -> None:
-    said.batch.signature = deposit(
-        report(1, "v1"), report(2, "v2"), key=key_of("another")
-    ).batch.signature
+    said.batch.signature = deposit(report(1, "v1"), report(2, "v2"), key=key_of("another")).batch.signature
 
 
 def sign_as_a_replay(said: relay_pb2.Deposit) -> None:
@@ -119,10 +111,7 @@ def say_nothing(said: relay_pb2.Deposit) -> None:
 )
 @pytest.mark.usefixtures("behind")
 async def test_a_relay_cannot_forge_a_deposit(
-    served: Controller,
-    relay: ScriptedRelay,
-    tamper: Callable[[relay_pb2.Deposit], None],
-    reason: str,
+    served: Controller, relay: ScriptedRelay, tamper: Callable[[relay_pb2.Deposit], None], reason: str
 ) -> None:
     said = deposit(report(1, "v1"), report(2, "v2"))
     tamper(said)
@@ -131,19 +120,13 @@ async def test_a_relay_cannot_forge_a_deposit(
     assert ack.problem.startswith(reason)
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     found = served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
-    assert (found.kind, found.reason, found.relay) == (
-        reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED,
-        reason,
-        "relay-1",
-    )
+    assert (found.kind, found.reason, found.relay) == (reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED, reason, "relay-1")
     # The node is not to blame: it comes back as ever, and what it has itself takes effect.
     assert (await relay.bring(0, "n1", backlog_reports=1, oldest_report=1)).welcome.locked
 
 
 @pytest.mark.usefixtures("behind")
-async def test_deposit_stops_at_blobs_that_only_the_node_has(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_deposit_stops_at_blobs_that_only_the_node_has(served: Controller, relay: ScriptedRelay) -> None:
     inventory = observation_pb2.Inventory()
     inventory.blobs.add(name="packages", digest="sha256:" + "a" * 64, size_bytes=5)
     named = nodelink_pb2.Report(sequence=2, inventory=inventory)

@@ -21,9 +21,7 @@ NODES = 100
 def link_of(number: int) -> Link:
     session = NodeSession(b"t")
     timing = LinkTiming(0, 1.0, 250.0, 2.0)
-    return Link(
-        f"n{number}", "zone", "s", "r", session, nodelink_pb2.Fence(), 0.0, lambda: True, timing
-    )
+    return Link(f"n{number}", "zone", "s", "r", session, nodelink_pb2.Fence(), 0.0, lambda: True, timing)
 
 
 def linked_table() -> ConnectivityTable:
@@ -47,9 +45,7 @@ def heartbeats(table: ConnectivityTable) -> RelayHeartbeats:
     return heartbeats
 
 
-def test_batches_equal_single_heartbeats(
-    table: ConnectivityTable, heartbeats: RelayHeartbeats
-) -> None:
+def test_batches_equal_single_heartbeats(table: ConnectivityTable, heartbeats: RelayHeartbeats) -> None:
     single = linked_table()
     chance = random.Random(7)
     for round_number in range(1, 30):
@@ -109,9 +105,7 @@ def test_rows_are_looked_up_again_after_nodes_are_removed(
     assert (other.last_seen_s, other.backlog) == (3.0, 9)
 
 
-def test_heartbeats_for_a_closed_link_are_ignored(
-    table: ConnectivityTable, heartbeats: RelayHeartbeats
-) -> None:
+def test_heartbeats_for_a_closed_link_are_ignored(table: ConnectivityTable, heartbeats: RelayHeartbeats) -> None:
     heartbeats.detach_link(4)
     heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[4]), 3.0)
     measured = table.get_measurements("n4", 3.0)
@@ -143,9 +137,7 @@ def test_a_freed_index_is_unknown(heartbeats: RelayHeartbeats) -> None:
 
 
 def test_extreme_numbers_are_clamped(table: ConnectivityTable, heartbeats: RelayHeartbeats) -> None:
-    heartbeats.apply_batch(
-        relay_pb2.HeartbeatBatch(nodes=[1], rtts_us=[2**32 - 1], backlogs=[2**64 - 1]), 1.0
-    )
+    heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[1], rtts_us=[2**32 - 1], backlogs=[2**64 - 1]), 1.0)
     measured = table.get_measurements("n1", 1.0)
     assert measured is not None
     assert measured.backlog == MAX_BACKLOG

@@ -6,12 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.nodelink.relay.stream import (
-    MAX_BATCH_FRAMES,
-    MAX_NODES_PER_RELAY,
-    MAX_QUEUED_RESPONSES,
-    RelayStream,
-)
+from controller.nodelink.relay.stream import MAX_BATCH_FRAMES, MAX_NODES_PER_RELAY, MAX_QUEUED_RESPONSES, RelayStream
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
@@ -48,9 +43,7 @@ async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
     assert [len(each) for each in served.host.relay_links.streams.values()] == [2]
 
 
-async def test_relay_is_not_relayed_through_itself(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_relay_is_not_relayed_through_itself(served: Controller, relay: ScriptedRelay) -> None:
     await served.create_node("relay-1")
     await relay.bring(0, "relay-1")
     recorded = await until(lambda: link_state(served, "relay-1"))
@@ -65,9 +58,7 @@ async def test_heartbeats_of_many_nodes_share_one_message_and_create_no_events(
     await relay.bring(7, "n2")
     await until(lambda: link_state(served, "n1") and link_state(served, "n2"))
     offset = served.replica.state.next_offset
-    batch = relay_pb2.HeartbeatBatch(
-        number=1, nodes=[0, 7], rtts_us=[20_000, 30_000], backlogs=[0, 2]
-    )
+    batch = relay_pb2.HeartbeatBatch(number=1, nodes=[0, 7], rtts_us=[20_000, 30_000], backlogs=[0, 2])
     await relay.say(heartbeats=batch)
     assert (await relay.hear_kind("heartbeats")).number == 1
     measured = served.replica.connectivity.get_measurements("n2", 0.0)
@@ -78,9 +69,7 @@ async def test_heartbeats_of_many_nodes_share_one_message_and_create_no_events(
 
 async def test_relayed_reports_are_committed_once(served: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
-    await relay.requests(
-        *((0, nodelink_pb2.ConnectRequest(report=report(n, f"v{n}"))) for n in (1, 2, 3))
-    )
+    await relay.requests(*((0, nodelink_pb2.ConnectRequest(report=report(n, f"v{n}"))) for n in (1, 2, 3)))
     acknowledged = 0
     while acknowledged < 3:
         acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
@@ -96,25 +85,20 @@ async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
 ) -> None:
     await relay.bring(0, "n1")
     request = command_pb2.IssueCommandRequest(
-        targets=command_pb2.Targets(nodes=["n1"]),
-        action=command_pb2.Action(ping=command_pb2.Ping(payload="hello")),
+        targets=command_pb2.Targets(nodes=["n1"]), action=command_pb2.Action(ping=command_pb2.Ping(payload="hello"))
     )
     request.ttl.FromSeconds(60)
     await served.stub.IssueCommand(request, metadata=(("souverix-principal", "user:t"),))
     frame = (await relay.hear_node(0)).response
     assert frame.command.action.ping.payload == "hello"
     assert frame.fence.fencing_token == served.replica.journal().fencing_token
-    result = nodelink_pb2.CommandResult(
-        command_id=frame.command.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED
-    )
+    result = nodelink_pb2.CommandResult(command_id=frame.command.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     await relay.request(0, result=result)
     answered = (await relay.hear_node(0)).response
     assert answered.result_ack.command_id == frame.command.command_id
 
 
-async def test_rejecting_a_node_does_not_disconnect_its_relay(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_rejecting_a_node_does_not_disconnect_its_relay(served: Controller, relay: ScriptedRelay) -> None:
     refused = await relay.bring(0, "nobody")
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert (await relay.hear_node(0)).HasField("closed")
@@ -122,30 +106,22 @@ async def test_rejecting_a_node_does_not_disconnect_its_relay(
     assert (await relay.bring(0, "n1")).HasField("welcome")
 
 
-async def test_node_disconnect_is_recorded_and_frees_its_index(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_node_disconnect_is_recorded_and_frees_its_index(served: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
     await until(lambda: link_state(served, "n1"))
     await relay.request(0, goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
     assert (await relay.hear_node(0)).HasField("closed")
-    await until(
-        lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
-    )
+    await until(lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
     await relay.close(0)
     assert (await relay.bring(0, "n1")).HasField("welcome")
 
 
-async def test_losing_a_relay_disconnects_its_nodes(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_losing_a_relay_disconnects_its_nodes(served: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
     await until(lambda: link_state(served, "n1"))
     relay.vanish()
     await until(lambda: len(served.host.node_links.links) == 0)
-    await until(
-        lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
-    )
+    await until(lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
     assert link_state(served, "n1").relay == "relay-1"
     assert served.host.relay_links.streams == {}
 
@@ -185,9 +161,7 @@ async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
-async def test_agent_clones_do_not_steal_the_link_from_each_other(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_agent_clones_do_not_steal_the_link_from_each_other(served: Controller, relay: ScriptedRelay) -> None:
     await ScriptedAgent(served, source="same").greet()
     refused = await relay.bring(0, "n1", "same")
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
@@ -196,9 +170,7 @@ async def test_agent_clones_do_not_steal_the_link_from_each_other(
 # Two relays of one name.
 
 
-async def test_reconnecting_relay_replaces_its_earlier_stream(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_reconnecting_relay_replaces_its_earlier_stream(served: Controller, relay: ScriptedRelay) -> None:
     again = ScriptedRelay(served)
     assert (await again.greet()).HasField("welcome")
     assert (await relay.hear()).goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
@@ -209,11 +181,7 @@ async def test_reconnecting_relay_replaces_its_earlier_stream(
 async def test_ordinary_node_cannot_act_as_a_relay(served: Controller) -> None:
     await served.submit(
         lambda proposal: proposal.write(
-            ROOT,
-            "nodes/n1",
-            NODE_SPEC,
-            node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE),
-            principal="user:test",
+            ROOT, "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE), principal="user:test"
         )
     )
     refused = await ScriptedRelay(served, "n1").greet()
@@ -247,30 +215,13 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
     ("frame", "complaint"),
     [
         ({"heartbeats": relay_pb2.HeartbeatBatch(nodes=[3])}, "unknown node index 3"),
+        ({"requests": relay_pb2.RequestBatch(requests=[request(3, report=report(1, "v"))])}, "unknown node index 3"),
+        ({"requests": relay_pb2.RequestBatch(requests=[request(MAX_NODES_PER_RELAY, hello=HELLO)])}, "is out of range"),
         (
-            {"requests": relay_pb2.RequestBatch(requests=[request(3, report=report(1, "v"))])},
-            "unknown node index 3",
-        ),
-        (
-            {
-                "requests": relay_pb2.RequestBatch(
-                    requests=[request(MAX_NODES_PER_RELAY, hello=HELLO)]
-                )
-            },
-            "is out of range",
-        ),
-        (
-            {
-                "requests": relay_pb2.RequestBatch(
-                    requests=[relay_pb2.RelayedRequest(node=1)] * (MAX_BATCH_FRAMES + 1)
-                )
-            },
+            {"requests": relay_pb2.RequestBatch(requests=[relay_pb2.RelayedRequest(node=1)] * (MAX_BATCH_FRAMES + 1))},
             "(limit 1000)",
         ),
-        (
-            {"requests": relay_pb2.RequestBatch(requests=[relay_pb2.RelayedRequest(node=1)])},
-            "received an empty frame",
-        ),
+        ({"requests": relay_pb2.RequestBatch(requests=[relay_pb2.RelayedRequest(node=1)])}, "received an empty frame"),
         (
             {
                 "requests": relay_pb2.RequestBatch(
@@ -279,15 +230,9 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
             },
             "cannot close node index 1",
         ),
-        (
-            {"hello": relay_pb2.RelayHello(relay="relay-1", source="x")},
-            "handshake is already complete",
-        ),
+        ({"hello": relay_pb2.RelayHello(relay="relay-1", source="x")}, "handshake is already complete"),
         ({}, "empty or unsupported frame"),
-        (
-            {"deposit": relay_pb2.Deposit(node="n1", source="s")},
-            f"must contain 1 to {MAX_CUSTODY_REPORTS} reports",
-        ),
+        ({"deposit": relay_pb2.Deposit(node="n1", source="s")}, f"must contain 1 to {MAX_CUSTODY_REPORTS} reports"),
     ],
 )
 async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
@@ -300,9 +245,7 @@ async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
     assert await relay.hear() is None
 
 
-async def test_node_protocol_error_disconnects_only_that_node(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_node_protocol_error_disconnects_only_that_node(served: Controller, relay: ScriptedRelay) -> None:
     await served.create_node("n2")
     await relay.bring(0, "n1")
     await relay.bring(1, "n2")

@@ -52,9 +52,7 @@ async def stage_three(controller: Controller) -> ScriptedAgent:
     chunk = agent.chunk(1, *reports(3))
     chunk.ClearField("signature")
     await agent.say(replay_chunk=chunk)
-    await until(
-        lambda: [each.staged for each in controller.host.node_links.link_manager.replays] == [3]
-    )
+    await until(lambda: [each.staged for each in controller.host.node_links.link_manager.replays] == [3])
     return agent
 
 
@@ -103,9 +101,7 @@ async def test_interrupted_replay_ends_and_is_replaced_by_the_next(served: Contr
     assert (replay.state, replay.resumed_reports) == (REPLAYING, 3)
 
 
-async def test_agent_resumes_its_staged_backlog_even_if_the_old_stream_is_still_open(
-    served: Controller,
-) -> None:
+async def test_agent_resumes_its_staged_backlog_even_if_the_old_stream_is_still_open(served: Controller) -> None:
     agent = await stage_three(served)
     again = ScriptedAgent(served, "n1", agent.source, run=agent.run)
     await again.greet(backlog_reports=3, oldest_report=1)
@@ -163,9 +159,7 @@ async def test_nodes_that_wait_to_connect_are_counted(directory: Directory) -> N
         assert (await listed(controller)).deferred_nodes == 1
 
 
-@pytest.mark.parametrize(
-    "fields", [{"domain": "Not An Id"}, {"node": "Not An Id"}, {"page_size": -1}]
-)
+@pytest.mark.parametrize("fields", [{"domain": "Not An Id"}, {"node": "Not An Id"}, {"page_size": -1}])
 async def test_malformed_query_is_rejected(served: Controller, fields: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await listed(served, **fields)

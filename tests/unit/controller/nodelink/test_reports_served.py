@@ -86,9 +86,7 @@ async def test_backlog_is_batched_into_few_commits(served: Controller) -> None:
     assert served.replica.state.next_offset - before < 64
 
 
-async def test_resent_report_is_acknowledged_but_not_written_again(
-    served: Controller,
-) -> None:
+async def test_resent_report_is_acknowledged_but_not_written_again(served: Controller) -> None:
     agent, _ = await linked(served)
     for number in (1, 2):
         await agent.report(number, inventory=observation_pb2.Inventory(hostname=f"h{number}"))
@@ -104,9 +102,7 @@ async def test_resent_report_is_acknowledged_but_not_written_again(
     assert reports_written(served) == written + 1
 
 
-async def test_report_committed_during_the_handshake_is_not_written_twice(
-    served: Controller,
-) -> None:
+async def test_report_committed_during_the_handshake_is_not_written_twice(served: Controller) -> None:
     """An old link's commit may land between the next link's handshake and its first report."""
     agent, welcome = await linked(served)
     assert welcome.welcome.reports_acknowledged == 0
@@ -148,9 +144,7 @@ async def test_new_source_starts_at_sequence_one(served: Controller) -> None:
     assert version_of(served) == "new"
 
 
-async def test_sequence_gap_closes_the_link_with_the_expected_number(
-    served: Controller,
-) -> None:
+async def test_sequence_gap_closes_the_link_with_the_expected_number(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report_version(1, "1.0")
     await agent.report_version(3, "3.0")
@@ -169,9 +163,7 @@ async def test_invalid_reports_close_the_link_and_change_nothing(served: Control
             for i in range(MAX_REQUESTED_CHUNKS + 1)
         ],
     )
-    no_digest = observation_pb2.BlobRef(
-        size_bytes=1, chunks=[observation_pb2.BlobChunk(digest="sha256:../x")]
-    )
+    no_digest = observation_pb2.BlobRef(size_bytes=1, chunks=[observation_pb2.BlobChunk(digest="sha256:../x")])
     for cause, body in (
         ("is empty or has an unsupported type", {}),
         ("is too large", {"actual_state": huge}),
@@ -187,9 +179,7 @@ async def test_invalid_reports_close_the_link_and_change_nothing(served: Control
     assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 0
 
 
-async def test_inventory_and_later_reports_wait_for_its_chunks(
-    served: Controller,
-) -> None:
+async def test_inventory_and_later_reports_wait_for_its_chunks(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.report_version(2, "2.0")
@@ -232,9 +222,7 @@ async def test_blob_waits_for_free_space_without_closing_the_link(
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     chunk = nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0])
-    with patch.object(
-        served.host.node_links.link_manager.blobs, "put", side_effect=StoreFull("no room")
-    ):
+    with patch.object(served.host.node_links.link_manager.blobs, "put", side_effect=StoreFull("no room")):
         for _ in range(3):
             assert list((await agent.hear("want_values")).want_values.digests) == [chunk.digest]
             await agent.say(chunk=chunk)
@@ -251,9 +239,7 @@ async def test_chunk_uploaded_only_by_another_domain_is_requested(served: Contro
     assert list((await agent.hear()).want_values.digests) == [digest]
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
-    assert await served.host.node_links.link_manager.blobs.owners.reported.find_owning_domains(
-        digest
-    ) == {
+    assert await served.host.node_links.link_manager.blobs.owners.reported.find_owning_domains(digest) == {
         "other",
         ROOT,
     }
@@ -293,9 +279,7 @@ async def test_compressed_chunk_is_stored_uncompressed(served: Controller) -> No
     [(zlib.compress(bytes(1_000_000)), str(256 * 1024 + 1)), (b"plain", "failed to decompress")],
     ids=["too large", "not zlib"],
 )
-async def test_invalid_compressed_chunk_closes_the_link(
-    served: Controller, data: bytes, cause: str
-) -> None:
+async def test_invalid_compressed_chunk_closes_the_link(served: Controller, data: bytes, cause: str) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.hear("want_values")
@@ -310,9 +294,7 @@ async def test_unrequested_chunk_is_dropped(served: Controller) -> None:
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
-    assert await served.host.node_links.link_manager.blobs.missing([sha256_digest(b"junk")]) == [
-        sha256_digest(b"junk")
-    ]
+    assert await served.host.node_links.link_manager.blobs.missing([sha256_digest(b"junk")]) == [sha256_digest(b"junk")]
 
 
 async def test_too_many_in_flight_reports_close_the_link(served: Controller) -> None:

@@ -43,18 +43,13 @@ class Guarded:
         before = self.tree.made_at + timedelta(seconds=1)
         spec.certificates.identity.issued_before.FromDatetime(before.replace(microsecond=0))
         subject = revocation_subject(spec.certificates)
-        await self.served.submit(
-            lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin")
-        )
+        await self.served.submit(lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin"))
 
     def agent(self, node: str, shown: Credentials) -> ScriptedAgent:
         return ScriptedAgent(self.served, node, shown=shown)
 
     def audited(self) -> set[tuple[str, str]]:
-        return {
-            (item.write.body().principal, item.write.body().reason)
-            for item in self.served.replica.state.audits
-        }
+        return {(item.write.body().principal, item.write.body().reason) for item in self.served.replica.state.audits}
 
 
 @pytest.fixture
@@ -74,9 +69,7 @@ async def ending(call: Any) -> grpc.aio.AioRpcError:
     return ended.value
 
 
-async def test_revoked_node_is_disconnected_and_readmitted_with_a_new_certificate(
-    guarded: Guarded,
-) -> None:
+async def test_revoked_node_is_disconnected_and_readmitted_with_a_new_certificate(guarded: Guarded) -> None:
     old = guarded.leaf("n1")
     agent, other = guarded.agent("n1", old), guarded.agent("n2", guarded.leaf("n2"))
     assert (await agent.greet()).HasField("welcome")
@@ -115,10 +108,7 @@ async def test_relayed_node_is_checked_against_its_own_certificate(guarded: Guar
     assert "n2" in {link.node for link in guarded.served.host.node_links.links}
     await until(
         lambda: (
-            [
-                revoked_caller.principal
-                for revoked_caller in guarded.served.host.signals.read(RevokedCaller)
-            ]
+            [revoked_caller.principal for revoked_caller in guarded.served.host.signals.read(RevokedCaller)]
             == ["node:n1"]
         )
     )

@@ -51,9 +51,7 @@ async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
         (b"", []),
     ):
         agent = AgentWithSecrets(served, shown=own)
-        agent.encryption_key = reconnect_pb2.EncryptionKey(
-            public_key=public_key, certificates=certificates
-        )
+        agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=public_key, certificates=certificates)
         assert (await agent.greet()).HasField("welcome")
         agent.vanish()
         found = pinned(served).encryption_key

@@ -20,12 +20,7 @@ S, T = SessionState, SessionTrigger
 
 #: Where steps lead; what is not here changes nothing.
 EXPECTED: dict[SessionState, dict[SessionTrigger, SessionState]] = {
-    S.GREETED: {
-        T.CAPACITY_FREE: S.CHALLENGED,
-        T.RATE_LIMITED: S.DEFERRED,
-        T.REJECTED: S.REJECTED,
-        T.LOST: S.ENDED,
-    },
+    S.GREETED: {T.CAPACITY_FREE: S.CHALLENGED, T.RATE_LIMITED: S.DEFERRED, T.REJECTED: S.REJECTED, T.LOST: S.ENDED},
     S.CHALLENGED: {
         T.PROVED_IN_SYNC: S.LIVE,
         T.PROVED_WITH_BACKLOG: S.ADMITTED,
@@ -85,13 +80,7 @@ def test_reports_and_results_are_not_allowed_while_locked(state: SessionState) -
 
 def test_allowed_frames_and_states_match_the_api_schema() -> None:
     kinds = {f.name for f in nodelink_pb2.ConnectRequest.DESCRIPTOR.oneofs[0].fields}
-    assert set().union(*ALLOWED_FRAMES.values()) == kinds - {
-        "hello",
-        "proof",
-        "signed",
-        "fragment",
-        "receipt",
-    }
+    assert set().union(*ALLOWED_FRAMES.values()) == kinds - {"hello", "proof", "signed", "fragment", "receipt"}
     names = {f"SESSION_STATE_{state.name}": int(state) for state in SessionState}
     wire = dict(reconnect_pb2.SessionState.items())
     assert wire == {"SESSION_STATE_UNSPECIFIED": 0, **names}

@@ -36,9 +36,7 @@ async def relay(served: Controller) -> ScriptedRelay:
 
 def report_of(version: str, sequence: int = 1) -> nodelink_pb2.ConnectRequest:
     state = node_pb2.ActualState(components=running_app(version))
-    return nodelink_pb2.ConnectRequest(
-        report=nodelink_pb2.Report(sequence=sequence, actual_state=state)
-    )
+    return nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report(sequence=sequence, actual_state=state))
 
 
 def signed(
@@ -69,9 +67,7 @@ async def test_relayed_attestation_statement_is_not_a_protocol_error(
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
 
 
-async def test_duplicate_signed_frame_is_ignored(
-    served: Controller, relay: ScriptedRelay, own: Credentials
-) -> None:
+async def test_duplicate_signed_frame_is_ignored(served: Controller, relay: ScriptedRelay, own: Credentials) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
     for frame in (unsigned_statement(token), report_of("v9")):
         await relay.request(0, signed=signed(frame, token))
@@ -89,28 +85,18 @@ async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
     assert "unsigned" in (await agent.hear("goodbye")).goodbye.message
 
 
-async def test_a_relay_cannot_send_fragments_for_a_node(
-    relay: ScriptedRelay, own: Credentials
-) -> None:
+async def test_a_relay_cannot_send_fragments_for_a_node(relay: ScriptedRelay, own: Credentials) -> None:
     await relay.bring(0, "n1", vouching=own, resumption={})
     await relay.request(0, fragment={"digest": bytes(16), "total_bytes": 100, "data": b"part"})
     assert "unsigned" in (await relay.hear_node(0)).response.goodbye.message
 
 
-async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(
-    served: Controller,
-) -> None:
+async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(served: Controller) -> None:
     relay, nodes = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1")), range(40)
     await relay.say(hello={"relay": relay.relay, "source": relay.source, "resumption": {}})
     await relay.hear_kind("welcome")
     public_key, exchange_key = key_of("n1").public_key, bytes([9]) + bytes(31)
-    hello = {
-        "node": "n1",
-        "source": "s",
-        "run": "r",
-        "public_key": public_key,
-        "exchange_key": exchange_key,
-    }
+    hello = {"node": "n1", "source": "s", "run": "r", "public_key": public_key, "exchange_key": exchange_key}
     for index in nodes:
         await relay.request(index, hello=hello)
     await relay.say(heartbeats={"number": 1})
@@ -124,9 +110,7 @@ async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(
     assert (await relay.hear()).responses.responses[0].node == max(set(nodes) - challenged)
 
 
-async def test_directly_connected_agent_need_not_sign_frames(
-    served: Controller, own: Credentials
-) -> None:
+async def test_directly_connected_agent_need_not_sign_frames(served: Controller, own: Credentials) -> None:
     agent = ScriptedAgent(served, shown=own)
     assert not (await agent.greet()).welcome.signed
     await agent.report_version(1, "v1")
@@ -166,17 +150,13 @@ def unsigned_result(token: bytes) -> nodelink_pb2.ConnectRequest:
 
 
 def unsigned_statement(token: bytes) -> nodelink_pb2.ConnectRequest:
-    return nodelink_pb2.ConnectRequest(
-        attestation=nodelink_pb2.AttestationStatement(nonce=bytes(32))
-    )
+    return nodelink_pb2.ConnectRequest(attestation=nodelink_pb2.AttestationStatement(nonce=bytes(32)))
 
 
 def no_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
     raw = b"\xff\xff"
     signature = key_of("n1").sign(build_signed_frame_message(token, 1, raw))
-    return nodelink_pb2.ConnectRequest(
-        signed=nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=1)
-    )
+    return nodelink_pb2.ConnectRequest(signed=nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=1))
 
 
 def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
@@ -200,10 +180,7 @@ def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
     ],
 )
 async def test_relay_cannot_modify_or_forge_node_frames(
-    served: Controller,
-    relay: ScriptedRelay,
-    own: Credentials,
-    say: Callable[[bytes], nodelink_pb2.ConnectRequest],
+    served: Controller, relay: ScriptedRelay, own: Credentials, say: Callable[[bytes], nodelink_pb2.ConnectRequest]
 ) -> None:
     welcome = (await relay.bring(0, "n1", vouching=own)).welcome
     await relay.requests((0, say(welcome.session_token)))

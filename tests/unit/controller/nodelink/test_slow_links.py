@@ -78,19 +78,14 @@ class Site:
         self.stack.callback(stop.set)
 
     def start_agent(
-        self,
-        node: str,
-        host: type[SyntheticHost] = SyntheticHost,
-        reports: tuple[nodelink_pb2.Report, ...] = (),
+        self, node: str, host: type[SyntheticHost] = SyntheticHost, reports: tuple[nodelink_pb2.Report, ...] = ()
     ) -> Agent:
         state = StateDir.open(self.path / node)
         self.stack.callback(state.close)
         backlog = Backlog(state.database, AgentIdentity(state.database, node))
         for report in reports:
             backlog.append(report, {})
-        chosen = replace(
-            settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0
-        )
+        chosen = replace(settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0)
         config = self.path / node / "config"
         agent = Agent(chosen, state.database, config, host(node, 1), Clock(), lambda: 0.5)
         self.run(agent.run)
@@ -132,16 +127,12 @@ class Site:
         command = await issue(self.served, node, action=action, ttl=lasting(3_600))
 
         async def has_succeeded() -> bool:
-            return [each.state for each in await deliveries(self.served, command.name)] == [
-                SUCCEEDED
-            ]
+            return [each.state for each in await deliveries(self.served, command.name)] == [SUCCEEDED]
 
         await self.until(has_succeeded, cut_every_s)
 
     def reported_text(self, node: str) -> Any:
-        return dict(
-            app_state(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration
-        ).get("text")
+        return dict(app_state(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration).get("text")
 
     def inventory(self, node: str) -> Any:
         return self.served.body(ROOT, f"nodes/{node}", INVENTORY)
@@ -155,9 +146,7 @@ def _default_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextlib.asynccontextmanager
 async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[Site]:
     directory = Directory(
-        path / "controller",
-        enrollment="open",
-        heartbeat_interval_s=AgentsSection().heartbeat_interval_s,
+        path / "controller", enrollment="open", heartbeat_interval_s=AgentsSection().heartbeat_interval_s
     )
     async with directory.served() as served, contextlib.AsyncExitStack() as stack:
         line = SlowMemoryLink(served.address, *speed)
@@ -224,9 +213,7 @@ async def test_a_result_does_not_wait_for_the_first_inventory(tmp_path: Path, pl
         await site.until(lambda: site.inventory("n1"))
 
 
-async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(
-    tmp_path: Path,
-) -> None:
+async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(tmp_path: Path) -> None:
     async with site_with(tmp_path, "above the relay", THIN) as site:
         site.start_agent("n2")
         await site.until(lambda: site.inventory("n2"))
@@ -241,9 +228,7 @@ async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(
-    tmp_path: Path, place: str
-) -> None:
+async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(tmp_path: Path, place: str) -> None:
     async with site_with(tmp_path, place, FAST) as site:
         site.start_agent("n1", LargeHost)
         await site.until(lambda: site.inventory("n1"))
@@ -255,9 +240,7 @@ async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(
         assert not link.is_open
 
 
-async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(
-    tmp_path: Path,
-) -> None:
+async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(tmp_path: Path) -> None:
     async with site_with(tmp_path, "above the relay", FAR) as site:
         nodes, store = [f"n{number}" for number in range(3 * MAX_CONCURRENT_DEPOSITS)], site.store
         assert store is not None

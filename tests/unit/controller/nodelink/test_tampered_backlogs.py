@@ -191,24 +191,16 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert (seen.chain_computed == chunk.chain_hash) is (reason != "CHAIN_BROKEN")
 
 
-async def test_valid_reports_before_a_violation_also_have_no_effect(
-    served: Controller,
-) -> None:
+async def test_valid_reports_before_a_violation_also_have_no_effect(served: Controller) -> None:
     agent = await returning(served)
     whole = agent.chunk(1, *backlog())
     head = chain_start(agent.node, agent.source, 1)
     for raw in whole.reports[:2]:
         head = chain_next(head, raw)
-    await agent.say(
-        replay_chunk=Chunk(number=1, first_sequence=1, reports=whole.reports[:2], chain_hash=head)
-    )
+    await agent.say(replay_chunk=Chunk(number=1, first_sequence=1, reports=whole.reports[:2], chain_hash=head))
     await agent.say(
         replay_chunk=Chunk(
-            number=2,
-            first_sequence=3,
-            reports=whole.reports[2:],
-            chain_hash=bytes(32),
-            signature=whole.signature,
+            number=2, first_sequence=3, reports=whole.reports[2:], chain_hash=bytes(32), signature=whole.signature
         )
     )
     assert (await agent.hear("isolated")).isolated.reason == "CHAIN_BROKEN"
@@ -218,9 +210,7 @@ async def test_valid_reports_before_a_violation_also_have_no_effect(
     assert seen.chain_computed == whole.chain_hash
 
 
-async def test_isolated_node_is_read_only_until_released_and_then_reconnects(
-    served: Controller,
-) -> None:
+async def test_isolated_node_is_read_only_until_released_and_then_reconnects(served: Controller) -> None:
     agent = await returning(served)
     chunk = agent.chunk(1, *backlog())
     flip_a_bit(agent, chunk)
@@ -230,9 +220,7 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(
     frame = (await agent.hear("command")).command
     assert frame.action.HasField("ping")
     await agent.say(
-        result=nodelink_pb2.CommandResult(
-            command_id=frame.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED
-        )
+        result=nodelink_pb2.CommandResult(command_id=frame.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     )
     await reached(served, look.name, command_pb2.DELIVERY_STATE_SUCCEEDED, "n1")
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": {"a": 1}}}})
@@ -255,9 +243,7 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(
 
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
-        asked = TransitionRequest(
-            LifecycleTrigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin"
-        )
+        asked = TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
         entered = apply_transition(held, asked, proposal.wall_ms)
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 
@@ -271,9 +257,6 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(
     assert await true.hear("lock_released")
     assert app_state(fact(served, ACTUAL_STATE)).version == f"v{REPORTS}"
     resolved = await until(
-        lambda: (
-            fact(served, RECONNECT_INCIDENT).HasField("resolve_time")
-            and fact(served, RECONNECT_INCIDENT)
-        )
+        lambda: fact(served, RECONNECT_INCIDENT).HasField("resolve_time") and fact(served, RECONNECT_INCIDENT)
     )
     assert resolved.backlog.chunk_digest

@@ -37,9 +37,7 @@ async def history(served: Controller) -> list[Any]:
     return [event.record for event in (await served.stub.ListEvents(request)).events]
 
 
-async def test_chain_validation_and_each_rotation_create_node_events(
-    served: Controller,
-) -> None:
+async def test_chain_validation_and_each_rotation_create_node_events(served: Controller) -> None:
     first, second = served.leaf(Kind.NODE, "n1"), served.leaf(Kind.NODE, "n1")
     for shown in (first, first, second):
         await greet(served, shown)
@@ -59,9 +57,7 @@ async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(served: Contro
     await greet(served, own)
     chain = served.body(ROOT, "nodes/n1", TRUST_CHAIN).certificates
 
-    assert chain[0].valid_until_time.ToDatetime() == own.leaf.not_valid_after_utc.replace(
-        tzinfo=None
-    )
+    assert chain[0].valid_until_time.ToDatetime() == own.leaf.not_valid_after_utc.replace(tzinfo=None)
     assert len(chain) > 1
     for below, above in pairwise(chain):
         assert below.issuer == above.subject

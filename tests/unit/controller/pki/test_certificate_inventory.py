@@ -11,13 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.config.sections import (
-    CaSection,
-    ControllerConfig,
-    ControllerSection,
-    TlsSection,
-    TrustSection,
-)
+from controller.config.sections import CaSection, ControllerConfig, ControllerSection, TlsSection, TrustSection
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.credentials import CERTIFICATE_EXPIRING
 from controller.fleet.attention.signals import CertificateSignal, Signals
@@ -36,9 +30,7 @@ from tests.unit.controller.single_controllers import root_served
 DOMAIN = "edge-zone-a1"
 
 
-def held_by(
-    files: TrustFiles, data_dir: Path | None = None
-) -> tuple[CertificateInventory, CertificateAuthenticator]:
+def held_by(files: TrustFiles, data_dir: Path | None = None) -> tuple[CertificateInventory, CertificateAuthenticator]:
     directory = files.certificate.parent
     config = ControllerConfig(
         ControllerSection(f"{DOMAIN}-control", DOMAIN, directory),
@@ -57,15 +49,11 @@ def held_by(
 def test_inventory_is_empty_without_tls(certificate_tree: CertificateTree) -> None:
     held, _ = held_by(certificate_tree.controller(DOMAIN))
     assert held.current()
-    config = ControllerConfig(
-        ControllerSection("c", DOMAIN, Path()), TrustSection("00" * 32, Path("key.pem"))
-    )
+    config = ControllerConfig(ControllerSection("c", DOMAIN, Path()), TrustSection("00" * 32, Path("key.pem")))
     assert CertificateInventory(config, None, None, dict).current() == []
 
 
-async def test_inventory_includes_own_ca_and_connected_client_certificates(
-    certificate_tree: CertificateTree,
-) -> None:
+async def test_inventory_includes_own_ca_and_connected_client_certificates(certificate_tree: CertificateTree) -> None:
     held, authenticator = held_by(certificate_tree.controller(DOMAIN))
     older = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", lifetime=timedelta(hours=2))
     newer = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", lifetime=timedelta(hours=9))
@@ -92,16 +80,10 @@ def test_unwritable_directory_is_reported_before_renewal_is_due(
     assert f"{tmp_path / 'gone'} is not writable" in own.problem
 
 
-async def test_expiring_certificate_raises_an_attention_item(
-    certificate_tree: CertificateTree, tmp_path: Path
-) -> None:
+async def test_expiring_certificate_raises_an_attention_item(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     issued = certificate_tree.made_at - timedelta(minutes=4)
     files = certificate_tree.leaf(
-        DOMAIN,
-        Principal.CONTROLLER,
-        f"{DOMAIN}-control",
-        at=issued,
-        lifetime=timedelta(minutes=4, seconds=40),
+        DOMAIN, Principal.CONTROLLER, f"{DOMAIN}-control", at=issued, lifetime=timedelta(minutes=4, seconds=40)
     )
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:
@@ -117,11 +99,7 @@ async def test_expiring_certificate_raises_an_attention_item(
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
         [item] = feed.queue.items()
-    assert (item.kind, item.domain, item.subject) == (
-        CERTIFICATE_EXPIRING,
-        DOMAIN,
-        f"controllers/{DOMAIN}-control",
-    )
+    assert (item.kind, item.domain, item.subject) == (CERTIFICATE_EXPIRING, DOMAIN, f"controllers/{DOMAIN}-control")
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])

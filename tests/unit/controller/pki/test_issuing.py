@@ -16,13 +16,7 @@ from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.ca import IssuingCa, compute_renewal_time
 from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
-from souverix.trust.files import (
-    CA_FILE,
-    CA_KEY_FILE,
-    ReloadedCredentials,
-    write_ca,
-    write_identity,
-)
+from souverix.trust.files import CA_FILE, CA_KEY_FILE, ReloadedCredentials, write_ca, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from tests.certificates import CertificateTree, authority_below
@@ -42,9 +36,7 @@ class Region:
         self.keep(tree.authorities[REGION])
         passphrase_file = directory / "passphrase"
         passphrase_file.write_bytes(PASSPHRASE + b"\n")
-        self.held = ReloadedCredentials(
-            tree.leaf(REGION, Kind.CONTROLLER, "region-a-control", into=directory / "tls")
-        )
+        self.held = ReloadedCredentials(tree.leaf(REGION, Kind.CONTROLLER, "region-a-control", into=directory / "tls"))
         section = CaSection(str(self.directory), str(passphrase_file), machine_lifetime_h=12)
         self.store = KeyStore(directory)
         self.root = root_controller()
@@ -56,13 +48,9 @@ class Region:
 
     def state_authorities(self, *authorities: IssuingCa) -> None:
         """The statement of the controller above."""
-        fact = facts_pb2.CertificateAuthority(
-            domain=REGION, certificates=[to_der(a.certificate) for a in authorities]
-        )
+        fact = facts_pb2.CertificateAuthority(domain=REGION, certificates=[to_der(a.certificate) for a in authorities])
         self.root.submit(
-            lambda p: p.write(
-                REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, fact, principal="user:test"
-            )
+            lambda p: p.write(REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, fact, principal="user:test")
         )
         self._controller.receive_from(self.root)
 
@@ -108,9 +96,7 @@ def test_ca_of_another_domain_is_rejected(region: Region) -> None:
         region.issuer.current_ca()
 
 
-def test_new_ca_issues_for_machines_only_after_the_controller_certificate_switches(
-    region: Region,
-) -> None:
+def test_new_ca_issues_for_machines_only_after_the_controller_certificate_switches(region: Region) -> None:
     old = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
     assert not region.issuer.has_ca_changed_since(old)
     region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))

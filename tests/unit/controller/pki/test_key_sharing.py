@@ -36,9 +36,7 @@ async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
     made = []
     async with contextlib.AsyncExitStack() as stack:
         for name in ("r1", "r2", "r3"):
-            own = dataclasses.replace(
-                first.config.controller, replica=name, data_dir=tmp_path / name
-            )
+            own = dataclasses.replace(first.config.controller, replica=name, data_dir=tmp_path / name)
             listen = dataclasses.replace(first.config.listen, address="127.0.0.1:0")
             config = dataclasses.replace(first.config, controller=own, listen=listen)
             made.append(Controller(config, first.signer, FEATURES))
@@ -50,9 +48,7 @@ async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
 
 async def prepare(leader: Controller) -> signing_key_pb2.PrepareSigningKeyResponse:
     request = signing_key_pb2.PrepareSigningKeyRequest()
-    reply: signing_key_pb2.PrepareSigningKeyResponse = await leader.api.prepare_signing_key(
-        request, as_caller()
-    )
+    reply: signing_key_pb2.PrepareSigningKeyResponse = await leader.api.prepare_signing_key(request, as_caller())
     return reply
 
 
@@ -72,9 +68,7 @@ async def change_key(leader: Controller) -> signing_key_pb2.PrepareSigningKeyRes
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
-async def test_a_standby_completes_a_key_change_after_a_failover(
-    replicas: list[Controller], is_granted: bool
-) -> None:
+async def test_a_standby_completes_a_key_change_after_a_failover(replicas: list[Controller], is_granted: bool) -> None:
     leader, standby, _ = replicas
     reply = await prepare(leader)
     with patch.object(KeyChangeReconciler, "reconcile", return_value=None):
@@ -88,10 +82,7 @@ async def test_a_standby_completes_a_key_change_after_a_failover(
         assert standby.replica.signer.key_id == reply.old_key_id
         await grant(standby, reply.public_key)
 
-    await until(
-        lambda: standby.state.keys.is_retired(standby.name, ROOT, reply.old_key_id),
-        "the retirement",
-    )
+    await until(lambda: standby.state.keys.is_retired(standby.name, ROOT, reply.old_key_id), "the retirement")
     await standby.idle()
     assert standby.replica.signer.key_id == reply.key_id
     assert KeyStore(standby.directory).shared.encode().count(b"BEGIN PRIVATE KEY") == 1
@@ -127,9 +118,7 @@ async def test_concurrent_requests_prepare_the_same_key(replicas: list[Controlle
 async def test_leader_restores_a_lost_record(replicas: list[Controller]) -> None:
     leader, _, absent = replicas
     reply = await change_key(leader)
-    await leader.log.put_record(
-        Leadership(leader.replica.journal().fencing_token), RECORD_NAME, b""
-    )
+    await leader.log.put_record(Leadership(leader.replica.journal().fencing_token), RECORD_NAME, b"")
     await leader.stop()
     await leader.start()
     await leader.idle()
@@ -140,14 +129,10 @@ async def test_leader_restores_a_lost_record(replicas: list[Controller]) -> None
     assert absent.replica.signer.key_id == reply.key_id
 
 
-async def test_joining_replica_needs_only_the_leaders_export(
-    replicas: list[Controller],
-) -> None:
+async def test_joining_replica_needs_only_the_leaders_export(replicas: list[Controller]) -> None:
     leader, joined, _ = replicas
     joined.signer = Ed25519Signer.generate()
-    KeyStore(joined.directory).install(
-        await leader.replica.keys.export(leader.replica.journal(), None)
-    )
+    KeyStore(joined.directory).install(await leader.replica.keys.export(leader.replica.journal(), None))
     reply = await change_key(leader)
     await leader.stop()
 

@@ -11,12 +11,7 @@ import pytest
 from controller.config.sections import TlsSection
 from controller.pki.credentials import read_credentials
 from controller.pki.key_envelope import seal, unseal
-from controller.pki.key_store import (
-    CA_ENTRY,
-    KeyStore,
-    SharedKeys,
-    ca_to_pem,
-)
+from controller.pki.key_store import CA_ENTRY, KeyStore, SharedKeys, ca_to_pem
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import FilesUnusable, KeyUnreadable
@@ -71,25 +66,18 @@ def test_modified_or_truncated_envelope_is_rejected() -> None:
     shared = SharedKeys().with_changes(Ed25519Signer.generate(), {})
     envelope = seal(shared)
     for at in range(0, len(envelope), 7):
-        for spoiled in (
-            envelope[:at],
-            envelope[:at] + bytes([envelope[at] ^ 1]) + envelope[at + 1 :],
-        ):
+        for spoiled in (envelope[:at], envelope[:at] + bytes([envelope[at] ^ 1]) + envelope[at + 1 :]):
             with pytest.raises(KeyUnreadable):
                 unseal(spoiled, shared.storage_key)
 
 
-def test_newer_certificate_takes_precedence(
-    tmp_path: Path, certificate_tree: CertificateTree
-) -> None:
+def test_newer_certificate_takes_precedence(tmp_path: Path, certificate_tree: CertificateTree) -> None:
     authority, etc = certificate_tree.authorities[REGION], tmp_path / "etc"
     store, now = KeyStore(tmp_path), utc_now()
 
     def issue(directory: Path, age_s: int) -> object:
         key = new_tls_key()
-        leaf = authority.issue(
-            key.public_key(), Kind.CONTROLLER, "c", now - timedelta(seconds=age_s)
-        )
+        leaf = authority.issue(key.public_key(), Kind.CONTROLLER, "c", now - timedelta(seconds=age_s))
         directory.mkdir(exist_ok=True)
         write_identity(directory, to_pem(key), (leaf, *authority.intermediates))
         return leaf

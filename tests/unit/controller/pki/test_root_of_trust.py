@@ -52,15 +52,11 @@ def chain_file(directory: Path, chain: Sequence[signing_key_pb2.RootSuccession])
 
 
 def give(controller: Controller, root: Ed25519Signer, chain: Path | str) -> None:
-    section = dataclasses.replace(
-        controller.config.trust, root_public_key=root.public_key.hex(), root_chain=str(chain)
-    )
+    section = dataclasses.replace(controller.config.trust, root_public_key=root.public_key.hex(), root_chain=str(chain))
     controller.config = dataclasses.replace(controller.config, trust=section)
 
 
-async def test_controllers_start_with_the_new_root_only_if_given_its_chain(
-    tmp_path: Path,
-) -> None:
+async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_path: Path) -> None:
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
         zone = await federation.start_below(top, "zone-control", "zone")
@@ -81,9 +77,7 @@ async def test_controllers_start_with_the_new_root_only_if_given_its_chain(
             assert controller.state.authority.get_path("zone") == ("global", "zone")
 
 
-async def test_chain_that_forks_from_the_log_is_a_configuration_error(
-    tmp_path: Path,
-) -> None:
+async def test_chain_that_forks_from_the_log_is_a_configuration_error(tmp_path: Path) -> None:
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
         await federation.rotate_root(top, Ed25519Signer.generate())
@@ -95,9 +89,7 @@ async def test_chain_that_forks_from_the_log_is_a_configuration_error(
             await top.start()
 
 
-async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(
-    tmp_path: Path,
-) -> None:
+async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(tmp_path: Path) -> None:
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
         new = Ed25519Signer.generate()

@@ -33,14 +33,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    artifact_pb2,
-    connectivity_pb2,
-    drift_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import artifact_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
@@ -103,18 +96,14 @@ class RandomFleet:
             spec = NODE_SPEC.read(self.state, domain, subject) or node_pb2.NodeSpec()
             inventory = INVENTORY.message(firmware_version=self.chance.choice(VERSIONS))
             texts = self.chance.choices(REGIONS, k=3)
-            spec.hardware.model, spec.hardware.manufacturing_origin, inventory.hardware.model = (
-                texts
-            )
+            spec.hardware.model, spec.hardware.manufacturing_origin, inventory.hardware.model = texts
             self._write(subject, NODE_SPEC, spec)
             self._write(subject, INVENTORY, inventory)
 
     def _write(self, subject: str, aspect: Aspect, body: Any, **claims: Any) -> None:
         domain = self.homes[subject]
         claims.setdefault("unconfirmed", self.chance.random() < 0.1)
-        self.controller.submit(
-            lambda p: p.write(domain, subject, aspect, body, principal="user:a", **claims)
-        )
+        self.controller.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:a", **claims))
 
     def _create(self, subject: str) -> None:
         domain = self.homes[subject] = self.chance.choice(self._domains)
@@ -128,9 +117,7 @@ class RandomFleet:
         epoch = self.epochs[subject] = self.epochs.get(subject, 1) + 1
         time = timestamp(self.controller.now_ms)
         old = self.homes[subject]
-        placement = facts_pb2.Placement(
-            domain=self.chance.choice(DOMAINS), epoch=epoch, moved_from_domain=old
-        )
+        placement = facts_pb2.Placement(domain=self.chance.choice(DOMAINS), epoch=epoch, moved_from_domain=old)
         late = self._late_placements.pop(subject, None)
         if late is not None and late.moved_from_domain != old:
             key = (late.moved_from_domain, subject, PLACEMENT)
@@ -158,8 +145,7 @@ class RandomFleet:
 
     def _desired(self) -> tuple[Aspect, Any]:
         body = node_pb2.DesiredState(
-            components=app(self.chance.choice(VERSIONS)),
-            policy=self.chance.choice(["", "base", "none-such"]),
+            components=app(self.chance.choice(VERSIONS)), policy=self.chance.choice(["", "base", "none-such"])
         )
         if self.chance.random() < 0.3:
             body.components["agent"].target_version = self.chance.choice(VERSIONS[1:])
@@ -168,17 +154,12 @@ class RandomFleet:
     def _report(self) -> tuple[Aspect, Any]:
         health: Any = self.chance.randrange(5)
         body = node_pb2.ActualState(
-            components=running_app(self.chance.choice(VERSIONS)),
-            policy_version=self.chance.choice(["", "v1", "v2"]),
+            components=running_app(self.chance.choice(VERSIONS)), policy_version=self.chance.choice(["", "v1", "v2"])
         )
         body.runtime.health = health
         if self.chance.random() < 0.5:
-            body.components[0].configuration.update(
-                {"a": self.chance.randrange(3), "b": {"c": "x"}}
-            )
-            body.components[0].config_hash = compute_configuration_hash(
-                body.components[0].configuration
-            )
+            body.components[0].configuration.update({"a": self.chance.randrange(3), "b": {"c": "x"}})
+            body.components[0].config_hash = compute_configuration_hash(body.components[0].configuration)
         if self.chance.random() < 0.7:
             end_ms = self.controller.now_ms + self.chance.randrange(2_000_000)
             end = datetime.fromtimestamp(end_ms / 1000, UTC).isoformat()
@@ -188,9 +169,7 @@ class RandomFleet:
             body.components.add(name="agent", version=self.chance.choice(VERSIONS))
             content = self.controller.now_ms % 5
             body.components[-1].digest = ("", *DIGESTS, *DIGESTS)[content]
-            body.components[-1].damage = (
-                "a file is missing" if self.controller.now_ms % 7 == 0 else ""
-            )
+            body.components[-1].damage = "a file is missing" if self.controller.now_ms % 7 == 0 else ""
         body.components.sort(key=lambda each: each.name)
         return ACTUAL_STATE, body
 
@@ -210,9 +189,7 @@ class RandomFleet:
         return LIFECYCLE, lifecycle_pb2.LifecycleState(phase=phase, state=state)
 
     def _waiver(self) -> tuple[Aspect, Any]:
-        waiver = drift_pb2.DriftWaiver(
-            field="components.app.target_version", any_value=True, reason="known"
-        )
+        waiver = drift_pb2.DriftWaiver(field="components.app.target_version", any_value=True, reason="known")
         end_ms = self.controller.now_ms + self.chance.randrange(1, 2_000_000)
         waiver.expire_time.CopyFrom(timestamp(end_ms))
         return DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver])
@@ -250,13 +227,7 @@ class RandomFleet:
         domain, policy = chance.choice(DOMAINS), chance.choice(["base", "extra"])
 
         def decide(proposal: Any) -> None:
-            write_policy(
-                proposal,
-                domain,
-                policy,
-                spec if chance.random() < 0.9 else None,
-                principal="user:a",
-            )
+            write_policy(proposal, domain, policy, spec if chance.random() < 0.9 else None, principal="user:a")
 
         self.controller.submit(decide)
 
@@ -289,9 +260,7 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
             fill_drift_gauge_time(node, freshness, has_limits=drift.has_limits)
             effective = effective_state(state, at.placement.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
-            versions = target_versions(
-                effective.desired, node.spec.component_type, node.actual_state
-            )
+            versions = target_versions(effective.desired, node.spec.component_type, node.actual_state)
             fill_target_versions(node, versions)
             fill_trust(node, state, freshness)
             pending_updates(drift).fill(node)

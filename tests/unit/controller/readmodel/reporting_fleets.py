@@ -47,9 +47,7 @@ class ReportingFleet(RandomFleet):
             return
         self.controller.now_ms += chance.randrange(1, 30_000)
         subject = chance.choice(list(self.homes))
-        kind = chance.choice(
-            ["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"]
-        )
+        kind = chance.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"])
         if kind == "report":
             self.change_report(subject)
         elif kind == "alike":
@@ -126,12 +124,8 @@ class ReportingFleet(RandomFleet):
         return aspect, report
 
     def _lifecycle(self) -> tuple[Aspect, Any]:
-        stage = self.chance.choice(
-            [LifecycleStage.ACTIVE] * 8 + [LifecycleStage.DEGRADED] * 3 + [*LifecycleStage]
-        )
-        return LIFECYCLE, lifecycle_pb2.LifecycleState(
-            phase=stage.phase, state=stage.state, expire_time=self._time()
-        )
+        stage = self.chance.choice([LifecycleStage.ACTIVE] * 8 + [LifecycleStage.DEGRADED] * 3 + [*LifecycleStage])
+        return LIFECYCLE, lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, expire_time=self._time())
 
     def _attestation(self) -> tuple[Aspect, Any]:
         name = self.chance.choice(["VERIFIED", "VERIFIED", "FAILED", "EXPIRED", "UNKNOWN"])
@@ -148,10 +142,7 @@ class ReportingFleet(RandomFleet):
         pinned = ["agent.program"] if chance.random() < 0.8 else []
         rules: list[tuple[Aspect, Any]] = [
             (SUPPLY_POLICY, artifact_pb2.SupplyPolicySpec(enforcement=mode)),
-            *[(ATTESTATION_POLICY, attestation_pb2.AttestationPolicySpec(pinned_registers=pinned))]
-            * 2,
+            *[(ATTESTATION_POLICY, attestation_pb2.AttestationPolicySpec(pinned_registers=pinned))] * 2,
         ]
         domain, (aspect, body) = chance.choice(DOMAINS), chance.choice(rules)
-        self.controller.submit(
-            lambda p: p.write(domain, f"domains/{domain}", aspect, body, principal="user:a")
-        )
+        self.controller.submit(lambda p: p.write(domain, f"domains/{domain}", aspect, body, principal="user:a"))

@@ -7,13 +7,7 @@ from typing import Any
 from controller.fleet.state_view import timestamp
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ARTIFACT,
-    ARTIFACT_VERDICT,
-    EXISTENCE,
-    SUPPLY_POLICY,
-)
+from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, EXISTENCE, SUPPLY_POLICY
 from federation.events.identifiers import Aspect
 from souverix.v1 import artifact_pb2
 from tests.components import running_app
@@ -23,9 +17,7 @@ from tests.unit.controller.readmodel.fleets import DIGESTS, DOMAINS, VERSIONS, R
 
 def enforce_supply_policy(controller: MemoryController) -> None:
     spec = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    controller.submit(
-        lambda p: p.write(ROOT, f"domains/{ROOT}", SUPPLY_POLICY, spec, principal="user:a")
-    )
+    controller.submit(lambda p: p.write(ROOT, f"domains/{ROOT}", SUPPLY_POLICY, spec, principal="user:a"))
 
 
 class SupplyFleet(RandomFleet):
@@ -44,9 +36,7 @@ class SupplyFleet(RandomFleet):
         spec = artifact_pb2.SupplyPolicySpec(min_slsa_build_level=self.chance.randrange(3))
         if self.chance.random() < 0.7:
             spec.enforcement = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        self.controller.submit(
-            lambda p: p.write(domain, f"domains/{domain}", SUPPLY_POLICY, spec, principal="user:a")
-        )
+        self.controller.submit(lambda p: p.write(domain, f"domains/{domain}", SUPPLY_POLICY, spec, principal="user:a"))
 
     def _verify_releases(self) -> None:
         domain = self.chance.choice(DOMAINS[:3])
@@ -64,6 +54,4 @@ class SupplyFleet(RandomFleet):
             subject = f"artifacts/app{number}"
             records.append((subject, EXISTENCE, EXISTENCE.message(exists=True)))
             records += (subject, ARTIFACT, spec), (subject, ARTIFACT_VERDICT, verdict)
-        self.controller.submit(
-            lambda p: [p.write(domain, *record, principal="user:a") for record in records]
-        )
+        self.controller.submit(lambda p: [p.write(domain, *record, principal="user:a") for record in records])

@@ -24,18 +24,12 @@ async def test_backlog_gets_more_time_until_it_is_done(monkeypatch: pytest.Monke
 
     async def count_pauses(node_count: int) -> tuple[int, int]:
         def write_nodes(proposal: Proposal) -> None:
-            placement, existence = (
-                facts_pb2.Placement(domain=ROOT, epoch=1),
-                facts_pb2.Existence(exists=True),
-            )
+            placement, existence = (facts_pb2.Placement(domain=ROOT, epoch=1), facts_pb2.Existence(exists=True))
             for number in range(node_count):
                 proposal.write(ROOT, f"nodes/n{number}", PLACEMENT, placement, principal="user:a")
                 proposal.write(ROOT, f"nodes/n{number}", EXISTENCE, existence, principal="user:a")
 
-        with (
-            patch.object(TimeSlicer, "pause") as long_pause,
-            patch.object(BacklogSlicer, "pause") as short_pause,
-        ):
+        with patch.object(TimeSlicer, "pause") as long_pause, patch.object(BacklogSlicer, "pause") as short_pause:
             follower.controller.submit(write_nodes)
             follower.follow()
             await until(lambda: not follower.live.freshness().pending, "the refresh")

@@ -35,9 +35,7 @@ def test_groups_cover_every_inventory_even_if_the_read_model_is_behind(seed: int
         if chance.random() < 0.5:
             placement = PLACEMENT.message(domain=domain, epoch=1)
             proposal.write(domain, subject, PLACEMENT, placement, principal="user:a")
-            proposal.write(
-                domain, subject, EXISTENCE, EXISTENCE.message(exists=True), principal="user:a"
-            )
+            proposal.write(domain, subject, EXISTENCE, EXISTENCE.message(exists=True), principal="user:a")
         inventory = INVENTORY.message()
         if chance.random() < 0.8:
             inventory.blobs.add(digest=chance.choice("ab")).chunks.add(digest=chance.choice("xy"))

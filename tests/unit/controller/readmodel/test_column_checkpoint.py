@@ -14,12 +14,7 @@ from hypothesis import strategies as st
 
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel import column_checkpoint
-from controller.readmodel.column_checkpoint import (
-    FULL_READ,
-    CheckpointWriter,
-    SavedColumns,
-    load_checkpoint,
-)
+from controller.readmodel.column_checkpoint import FULL_READ, CheckpointWriter, SavedColumns, load_checkpoint
 from controller.readmodel.columns import INTERNED_COLUMNS, NodeColumns
 from controller.readmodel.drift_cache import DomainInputs, DriftComparison, RowInputs
 from controller.readmodel.node_summary import NodeSummary
@@ -35,11 +30,7 @@ TYPES = get_type_hints(NodeSummary)
 @pytest.fixture(autouse=True, scope="module")
 def small_sizes() -> Iterator[None]:
     with patch.multiple(
-        column_checkpoint,
-        PAGE_ROWS=PAGE_ROWS,
-        MIN_DELTA_ROWS=1,
-        MAX_COMPARED_ROWS=2 * PAGE_ROWS,
-        PENDING_CHECKS=4,
+        column_checkpoint, PAGE_ROWS=PAGE_ROWS, MIN_DELTA_ROWS=1, MAX_COMPARED_ROWS=2 * PAGE_ROWS, PENDING_CHECKS=4
     ):
         yield
 

@@ -15,9 +15,7 @@ INTEGERS = [c for c in COLUMNS if c.number and np.issubdtype(c.number.dtype, np.
 
 
 @pytest.mark.parametrize("column", INTEGERS, ids=lambda column: column.name)
-def test_out_of_range_number_is_clamped_and_enum_becomes_unspecified(
-    column: ColumnSpec,
-) -> None:
+def test_out_of_range_number_is_clamped_and_enum_becomes_unspecified(column: ColumnSpec) -> None:
     assert column.number is not None
     limits, columns = np.iinfo(column.number.dtype), NodeColumns()
     for value, clamped in ((2**70, limits.max), (-(2**70), limits.min)):

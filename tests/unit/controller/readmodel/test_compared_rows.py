@@ -16,12 +16,7 @@ from souverix.v1 import policy_pb2
 from tests.components import app
 from tests.examples import examples
 from tests.federation_fixture import ROOT
-from tests.unit.controller.readmodel.column_checks import (
-    Follower,
-    check_totals,
-    contents,
-    summarize_uncached,
-)
+from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import DOMAINS, tree
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
 

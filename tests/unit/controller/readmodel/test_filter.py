@@ -17,14 +17,7 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.column_types import FieldType
 from controller.readmodel.fields import BY_NAME, FIELDS
 from controller.readmodel.filter import compile_filter
-from controller.readmodel.filter_syntax import (
-    Comparison,
-    Conjunction,
-    Disjunction,
-    Expression,
-    Negation,
-    parse_filter,
-)
+from controller.readmodel.filter_syntax import Comparison, Conjunction, Disjunction, Expression, Negation, parse_filter
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
@@ -64,16 +57,12 @@ def by_rows(text: str) -> set[str]:
     """As a watch looks: row by row."""
     at, _ = fleet()
     wanted = compile_filter(text)
-    return {
-        at.columns.ids.get_id(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]
-    }
+    return {at.columns.ids.get_id(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]}
 
 
 def by_interpreter(text: str) -> set[str]:
     at, nodes = fleet()
-    return {
-        node_id for node_id, node in nodes.items() if holds(parse_filter(text), node, at.now_ms)
-    }
+    return {node_id for node_id, node in nodes.items() if holds(parse_filter(text), node, at.now_ms)}
 
 
 # The interpreter.
@@ -121,10 +110,7 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
             return None
         value = getattr(value, name)
     if field.enum_type is not None and node.HasField("last_known_time"):
-        numbers = {
-            enum_name(field.enum_type, number): number
-            for number in field.enum_type.values_by_number
-        }
+        numbers = {enum_name(field.enum_type, number): number for number in field.enum_type.values_by_number}
         if enum_name(field.enum_type, value) in ("OK", "IN_SPEC", "COMPLIANT"):
             return numbers["UNKNOWN"]
     return value
@@ -148,18 +134,12 @@ def compares(given_: Comparison, node: node_pb2.Node) -> bool:
     if sign == ":" and text == "*" and "battery" in name:
         return node.actual_state.runtime.HasField("battery_pct")
     if sign == ":" and text == "*":
-        return held is not None and (
-            bool(held) or field.type in (FieldType.TIME, FieldType.DURATION)
-        )
+        return held is not None and (bool(held) or field.type in (FieldType.TIME, FieldType.DURATION))
     match field.type:
         case FieldType.TAGS | FieldType.LABELS:
             return any(like(text, tag) for tag in held)
         case FieldType.ENUM:
-            names = [
-                v.name
-                for v in field.descriptor.enum_type.values
-                if v.name.endswith("_" + text) or v.name == text
-            ]
+            names = [v.name for v in field.descriptor.enum_type.values if v.name.endswith("_" + text) or v.name == text]
             return ordered(sign, held, field.descriptor.enum_type.values_by_name[names[0]].number)
         case FieldType.NUMBER:
             return ordered(sign, held, float(text))
@@ -270,42 +250,24 @@ def _rest(kind: FieldType, field: Any) -> st.SearchStrategy[str]:
             values = st.sampled_from(names + [name.removeprefix(prefix) for name in names])
             return st.one_of(of(SIGNS, values), st.just(":*"))
         case FieldType.NUMBER:
-            return st.one_of(
-                of(SIGNS, st.sampled_from(["0", "0.25", "1", "2.5", "5", "-1"])), st.just(":*")
-            )
+            return st.one_of(of(SIGNS, st.sampled_from(["0", "0.25", "1", "2.5", "5", "-1"])), st.just(":*"))
         case FieldType.TIME:
             held = [value_of(field.path, node) for node in nodes.values()]
-            times = [each.ToJsonString() for each in held if each is not None] or [
-                "2026-01-01T00:00:00Z"
-            ]
+            times = [each.ToJsonString() for each in held if each is not None] or ["2026-01-01T00:00:00Z"]
             return st.one_of(of(SIGNS, st.sampled_from(times)), st.just(":*"))
         case FieldType.DURATION:
             held = [value_of(field.path, node) for node in nodes.values()]
             ages = [f"{each.ToMilliseconds() / 1000}s" for each in held if each is not None]
             return st.one_of(of(SIGNS, st.sampled_from([*ages, "0s"])), st.just(":*"))
         case FieldType.VERSION:
-            versions = [
-                "1.4.6",
-                "1.4.7",
-                "1.5",
-                "v1.5.0-rc.1",
-                "souverix-rempart-1.4.7",
-                "other-1.4.7",
-                "v2",
-            ]
+            versions = ["1.4.6", "1.4.7", "1.5", "v1.5.0-rc.1", "souverix-rempart-1.4.7", "other-1.4.7", "v2"]
             patterns = of(EQUALITIES, st.sampled_from(["1.4.*", "*7", "main", '""']))
             return st.one_of(of(SIGNS, st.sampled_from(versions)), patterns, st.just(":*"))
         case FieldType.ID:
-            ids = st.sampled_from(
-                ["n001", "n01*", "*7", "*0*1*", "n*3", "a", "zzzzzzzzzzzzzzzzzzzzzzzzzzz"]
-            )
-            return st.one_of(
-                of(EQUALITIES, ids), of(SIGNS, st.sampled_from(["n010", "n0105", "a", "z"]))
-            )
+            ids = st.sampled_from(["n001", "n01*", "*7", "*0*1*", "n*3", "a", "zzzzzzzzzzzzzzzzzzzzzzzzzzz"])
+            return st.one_of(of(EQUALITIES, ids), of(SIGNS, st.sampled_from(["n010", "n0105", "a", "z"])))
         case _:
-            texts = st.sampled_from(
-                ["north", '"south east"', "*th*", "edge-a1", CUT_OFF, "base", "LIVE_OK", '""']
-            )
+            texts = st.sampled_from(["north", '"south east"', "*th*", "edge-a1", CUT_OFF, "base", "LIVE_OK", '""'])
             return st.one_of(of(SIGNS, texts), st.just(":*"))
 
 
@@ -377,10 +339,7 @@ def test_every_field_distinguishes_nodes() -> None:
         ("search:LAB", "tags:lab"),
         ("search:7", "id = *7*"),
         ("urgency = 5", "health = FAILED AND phase != RETIRED"),
-        (
-            "urgency >= 4",
-            "health = FAILED OR mode = DISCONNECTED OR mode = AUTONOMOUS AND phase != RETIRED",
-        ),
+        ("urgency >= 4", "health = FAILED OR mode = DISCONNECTED OR mode = AUTONOMOUS AND phase != RETIRED"),
     ],
 )
 def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str) -> None:
@@ -397,10 +356,7 @@ def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str)
         ("a=1", "valid fields are attestation, attested_until, battery, compliance, "),
         ("mode = GREEN", "position 8: expected one of UNSPECIFIED, LIVE, DELAYED, "),
         ("score > much", "position 9: expected a number after >, got 'much'"),
-        (
-            "create_time > yesterday",
-            "position 15: expected a timestamp such as 2026-02-27T03:45:00Z",
-        ),
+        ("create_time > yesterday", "position 15: expected a timestamp such as 2026-02-27T03:45:00Z"),
         ("create_time > 2026-02-30T00:00:00Z", "expected a time"),
         ("stale_by > soon", "expected a duration such as 90s"),
         ("stale_by > 99999999999999999999d", "expected a duration of less"),
@@ -409,14 +365,8 @@ def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str)
             "unconfirmed > true",
             "position 1: operator > is not supported for unconfirmed, which is a boolean (supported: =, !=, :)",
         ),
-        (
-            "tags = lab",
-            "operator = is not supported for tags, which is a set of strings (supported: :)",
-        ),
-        (
-            "labels = site",
-            "operator = is not supported for labels, which is a map of labels (supported: :)",
-        ),
+        ("tags = lab", "operator = is not supported for tags, which is a set of strings (supported: :)"),
+        ("labels = site", "operator = is not supported for labels, which is a map of labels (supported: :)"),
         ("version < newest", "expected a version such as 1.4.7"),
         ("mode", 'position 5: expected =, !=, <, <=, >, >= or ":" after mode'),
         ("spec.colour = 1", "unknown field"),
@@ -429,16 +379,7 @@ def test_errors_report_the_position_and_expected_input(text: str, told: str) -> 
 
 
 @pytest.mark.parametrize(
-    "text",
-    [
-        "site=s1",
-        "site!=s1",
-        "site in (s1,s2)",
-        "site notin (s1,s3)",
-        "site",
-        "!site",
-        "site!=,!a.b/c,site",
-    ],
+    "text", ["site=s1", "site!=s1", "site in (s1,s2)", "site notin (s1,s3)", "site", "!site", "site!=,!a.b/c,site"]
 )
 def test_a_label_selector_selects_the_same_as_its_filter(text: str) -> None:
     selector = parse_selector(text)

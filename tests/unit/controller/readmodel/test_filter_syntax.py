@@ -99,9 +99,7 @@ def test_grammar(text: str, wanted: str) -> None:
         ("a, b", 2, "a field"),
     ],
 )
-def test_errors_report_the_position_and_expected_input(
-    text: str, position: int, expected: str
-) -> None:
+def test_errors_report_the_position_and_expected_input(text: str, position: int, expected: str) -> None:
     if text == "f(a)":
         # A word alone and a group: no function is known, and no field without a comparison either.
         assert shape(parse_filter(text)) == "(f & a)"

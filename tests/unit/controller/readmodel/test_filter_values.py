@@ -8,12 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.readmodel.filter_syntax import (
-    build_version_predicate,
-    parse_duration,
-    parse_time,
-    text_predicate,
-)
+from controller.readmodel.filter_syntax import build_version_predicate, parse_duration, parse_time, text_predicate
 
 
 @pytest.mark.parametrize(
@@ -32,8 +27,7 @@ def test_times(text: str, read: tuple[int, bool] | None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "milliseconds"),
-    [("90s", 90_000), ("1h30m", 5_400_000), ("0.5ms", 0.5), ("90", None), ("1h" * 33, None)],
+    ("text", "milliseconds"), [("90s", 90_000), ("1h30m", 5_400_000), ("0.5ms", 0.5), ("90", None), ("1h" * 33, None)]
 )
 def test_durations(text: str, milliseconds: float | None) -> None:
     assert parse_duration(text) == milliseconds

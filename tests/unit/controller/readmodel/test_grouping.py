@@ -23,15 +23,8 @@ def agent(value: str) -> ComponentVersions:
 NODES = (
     NodeSummary("a", mode=LIVE, region="north", tags=("lab", "west"), labels=(("site", 'x "y"'),)),
     NodeSummary("a", mode=LIVE, region="north", tags=("lab",), drift_state=DRIFTING),
-    NodeSummary(
-        "a", mode=5, region="south east", release=(agent("1.4.7"), agent("c"), "p"), conflicted=True
-    ),
-    NodeSummary(
-        "b",
-        release=(agent("1.4.7"), agent("other"), "p"),
-        target_versions=agent("2"),
-        labels=(("site", ""),),
-    ),
+    NodeSummary("a", mode=5, region="south east", release=(agent("1.4.7"), agent("c"), "p"), conflicted=True),
+    NodeSummary("b", release=(agent("1.4.7"), agent("other"), "p"), target_versions=agent("2"), labels=(("site", ""),)),
     NodeSummary("c", mode=LIVE, drift_state=DRIFTING),
 )
 

@@ -25,9 +25,5 @@ def test_different_columns_are_reevaluated() -> None:
     values, others = Interner(""), Interner("")
     values.code("north")
     others.code("up")
-    for held, wanted in (
-        (values, [False, True]),
-        (others, [False, False]),
-        (values, [False, True]),
-    ):
+    for held, wanted in ((values, [False, True]), (others, [False, False]), (values, [False, True])):
         assert predicate.evaluate(held).tolist() == wanted

@@ -79,17 +79,13 @@ class Fleet:
 
     def refresh(self) -> int:
         """Refreshes the rows, compares them with a recomputation, and returns the number of full reads."""
-        with patch.object(
-            SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish
-        ) as read:
+        with patch.object(SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish) as read:
             self._follower.follow()
             self._follower.settle()
         state, columns = self._root.state, self._follower.live.columns
         analyzer = DriftAnalyzer(state, self._root.now_ms)
         nodes = filter(None, (find_node(state, node) for node in NODES))
-        assert contents(columns) == {
-            node.node_id: summarize_node(state, analyzer, node) for node in nodes
-        }
+        assert contents(columns) == {node.node_id: summarize_node(state, analyzer, node) for node in nodes}
         check_totals(columns)
         return read.call_count
 

@@ -30,9 +30,7 @@ class Followed:
     def __init__(self, seed: int, nodes: int = 12) -> None:
         self.fleet = RandomFleet(seed, nodes)
         self.changes = Changes()
-        self.live = LiveColumns(
-            self.fleet.state, self.changes, lambda: self.fleet.controller.now_ms
-        )
+        self.live = LiveColumns(self.fleet.state, self.changes, lambda: self.fleet.controller.now_ms)
 
     def step(self) -> None:
         controller = self.fleet.controller
@@ -49,9 +47,7 @@ class Followed:
 
 @examples(percent=40)
 @given(seed=st.integers(0, 10_000), begun_after=st.integers(0, 60), pauses=st.integers(1, 30))
-def test_live_columns_match_a_rebuild_from_the_log(
-    seed: int, begun_after: int, pauses: int
-) -> None:
+def test_live_columns_match_a_rebuild_from_the_log(seed: int, begun_after: int, pauses: int) -> None:
     followed = Followed(seed)
     for number in range(120):
         if number == begun_after:
@@ -61,9 +57,7 @@ def test_live_columns_match_a_rebuild_from_the_log(
             followed.live.refresh_slice(3)
     followed.settle()
 
-    rebuilt = LiveColumns(
-        followed.fleet.controller.replayed(), Changes(), lambda: followed.fleet.controller.now_ms
-    )
+    rebuilt = LiveColumns(followed.fleet.controller.replayed(), Changes(), lambda: followed.fleet.controller.now_ms)
     rebuilt.start()
     while rebuilt.refresh_slice(1000):
         pass
@@ -130,9 +124,7 @@ def test_only_normal_step_progress_skips_rereading_the_node() -> None:
         for state in ("UPDATING", "SOAKING", "SUCCEEDED", "STUCK", "SOAKING", "FAILED"):
             step.state = getattr(assignment_pb2, f"STEP_STATE_{state}")
             controller.now_ms += 1000
-            controller.submit(
-                lambda p: p.write(home, subject, NODE_ASSIGNMENT, record, principal="user:a")
-            )
+            controller.submit(lambda p: p.write(home, subject, NODE_ASSIGNMENT, record, principal="user:a"))
             assert controller.last_applied is not None
             followed.changes.publish(controller.last_applied)
             followed.live.update_now([subject])
@@ -151,9 +143,7 @@ def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
         drift_steps.report(tree, subject=subject, reported_version="1.0")
     drift_steps.put_policy(tree, "global", target_version="2.0", strategy={})
     (policy,) = get_policies_on_path(tree.state, "global")
-    drift_steps.put(
-        tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={policy.name: policy.revision})
-    )
+    drift_steps.put(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={policy.name: policy.revision}))
 
     live = LiveColumns(tree.state, Changes(), lambda: tree.now_ms)
     live.start()

@@ -79,9 +79,7 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     write(ACTUAL_STATE, report())
     told: list[NodeChange] = []
     with (
-        patch.object(
-            SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish
-        ) as read,
+        patch.object(SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish) as read,
         follower.live.listen(lambda _, change: told.append(change)),
     ):
         write(aspect, body)

@@ -53,9 +53,7 @@ def find_governed(state: FederationState, nodes: Iterable[tuple[str, str]]) -> s
     return {
         policy.name
         for domain, subject in nodes
-        for policy in select_node_policies(
-            state, domain, subject, get_policies_on_path(state, domain)
-        )
+        for policy in select_node_policies(state, domain, subject, get_policies_on_path(state, domain))
     }
 
 
@@ -95,9 +93,7 @@ def test_sample_is_bounded_while_nodes_await_a_full_read(monkeypatch: pytest.Mon
     def write_nodes(proposal: Proposal) -> None:
         for number in range(20):
             node, placement = f"nodes/n{number}", PLACEMENT.message(domain="edge-a1", epoch=1)
-            proposal.write(
-                "edge-a1", node, EXISTENCE, EXISTENCE.message(exists=True), principal="a"
-            )
+            proposal.write("edge-a1", node, EXISTENCE, EXISTENCE.message(exists=True), principal="a")
             proposal.write("edge-a1", node, PLACEMENT, placement, principal="a")
 
     def count_sampled(domain: str) -> int:

@@ -8,10 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.component_views import (
-    get_component_version,
-    to_component_versions,
-)
+from controller.fleet.twin.component_views import get_component_version, to_component_versions
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
@@ -53,22 +50,14 @@ KEYS = {
 @examples(percent=200)
 @given(
     seed=st.integers(0, 30),
-    order=st.lists(
-        st.tuples(st.sampled_from(sorted(KEYS)), st.booleans()),
-        max_size=3,
-        unique_by=lambda key: key[0],
-    ),
+    order=st.lists(st.tuples(st.sampled_from(sorted(KEYS)), st.booleans()), max_size=3, unique_by=lambda key: key[0]),
     by_id=st.sampled_from(["", "id", "id desc"]),
     size=st.integers(1, 12),
 )
-def test_pages_combine_into_all_nodes_in_order(
-    seed: int, order: list[tuple[str, bool]], by_id: str, size: int
-) -> None:
+def test_pages_combine_into_all_nodes_in_order(seed: int, order: list[tuple[str, bool]], by_id: str, size: int) -> None:
     made, held = columns(seed, 40)
     fitting = {node_id for node_id, summary in held.items() if summary.region != "b"}
-    text = ", ".join(
-        [name + (" desc" if down else "") for name, down in order] + [by_id] * bool(by_id)
-    )
+    text = ", ".join([name + (" desc" if down else "") for name, down in order] + [by_id] * bool(by_id))
     fields = parse_order(text)
 
     wanted = sorted(fitting, reverse=by_id == "id desc")
@@ -126,8 +115,7 @@ def test_invalid_orders_are_rejected(text: str, told: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "told",
-    ["", "{}", "[]", '["a"]', "[1]", '["x", "a"]', '[1e999, "a"]', '[1, "\\ud800"]', "[1, 2]"],
+    "told", ["", "{}", "[]", '["a"]', "[1]", '["x", "a"]', '[1e999, "a"]', '[1, "\\ud800"]', "[1, 2]"]
 )
 def test_cursor_from_another_order_is_rejected(told: str) -> None:
     with pytest.raises(InvalidWrite, match="page_token"):

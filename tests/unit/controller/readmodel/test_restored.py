@@ -52,9 +52,7 @@ class Life:
     def __init__(self, path: Path, controller: MemoryController) -> None:
         self._path = path
         self._controller = controller
-        self.state = FederationState(
-            controller.name, Ed25519Verifier(), controller.root_signer.public_key
-        )
+        self.state = FederationState(controller.name, Ed25519Verifier(), controller.root_signer.public_key)
         histories = Histories(self.state)
         self.changes = Changes()
         self._histories = histories
@@ -124,10 +122,7 @@ def made_anew(controller: MemoryController) -> LiveColumns:
 
 
 @examples(percent=40)
-@given(
-    seed=st.integers(0, 100_000),
-    fleet_type=st.sampled_from([RandomFleet, ReportingFleet, SupplyFleet]),
-)
+@given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet, SupplyFleet]))
 # A node that was found not to exist came into being before that was stored.
 @example(seed=4588, fleet_type=RandomFleet)
 def test_restored_columns_match_a_rebuild_from_the_log(
@@ -206,9 +201,7 @@ async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> 
         await running.end()
         running = starting
     running.settle()
-    assert federation_store.contents(running.state) == federation_store.contents(
-        fleet.controller.replayed()
-    )
+    assert federation_store.contents(running.state) == federation_store.contents(fleet.controller.replayed())
     await running.end()
     expected_columns = made_anew(fleet.controller).columns
     assert contents(running.live.columns) == contents(expected_columns)
@@ -245,9 +238,7 @@ async def test_startup_does_not_reread_stored_nodes(path: Path, fleet: RandomFle
     await life.store.close()
 
 
-async def test_policy_added_while_stopped_triggers_a_new_comparison(
-    path: Path, fleet: RandomFleet
-) -> None:
+async def test_policy_added_while_stopped_triggers_a_new_comparison(path: Path, fleet: RandomFleet) -> None:
     await stored(path, fleet)
     spec = policy_pb2.PolicySpec(version="v9", components=app("9.9.9"), enforced=True)
     fleet.controller.submit(lambda p: write_policy(p, ROOT, "base", spec, principal="user:a"))
@@ -259,9 +250,7 @@ async def test_policy_added_while_stopped_triggers_a_new_comparison(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-async def test_timestamp_cap_added_while_stopped_triggers_a_reread(
-    path: Path, fleet: RandomFleet
-) -> None:
+async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, fleet: RandomFleet) -> None:
     await stored(path, fleet)
     life = Life(path, fleet.controller)
     capped = facts_pb2.Admission(
@@ -310,10 +299,7 @@ async def test_rows_in_another_format_are_rebuilt(
 
 
 async def test_rows_computed_differently_by_another_release_are_reread(
-    path: Path,
-    fleet: RandomFleet,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+    path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def encode_otherwise(block: RowBlock) -> bytes:
         regions = ["elsewhere"] * len(block.dictionaries["region"])
@@ -351,9 +337,7 @@ async def test_waiver_that_expired_while_stopped_is_not_a_row_mismatch(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-async def test_unreadable_row_is_rebuilt(
-    path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unreadable_row_is_rebuilt(path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         patched.setattr(column_checkpoint, "encode_block", lambda *_: b"\xff\xff")
         await stored(path, fleet)
@@ -388,9 +372,7 @@ async def test_damaged_checkpoint_fails_the_restore_and_the_scrub(
     await life.end()
 
 
-async def test_node_that_failed_to_load_is_read_after_a_restart(
-    path: Path, fleet: RandomFleet
-) -> None:
+async def test_node_that_failed_to_load_is_read_after_a_restart(path: Path, fleet: RandomFleet) -> None:
     with patch.object(live_columns, "find_node", side_effect=RuntimeError):
         await stored(path, fleet)
     life = Life(path, fleet.controller)
@@ -427,9 +409,7 @@ async def test_revocation_just_before_shutdown_applies_after_restart(tmp_path: P
     await life.write()
     before = contents(life.live.columns)
     node, domain = next((node, row.domain) for node, row in before.items() if row)
-    key, spec = build_node_revocation(
-        fleet.state, domain, f"nodes/{node}", "lost", fleet.controller.now_ms
-    )
+    key, spec = build_node_revocation(fleet.state, domain, f"nodes/{node}", "lost", fleet.controller.now_ms)
     fleet.controller.submit(lambda p: p.write(*key, spec, principal="user:a"))
     life.follow()
     life = Life(await life.end(), fleet.controller)

@@ -52,14 +52,10 @@ def test_totals_match_the_twins(seed: int, cut_off: tuple[str, ...]) -> None:
         assert drift.score == sum(n.drift.score for n in nodes)
         assert drift.highest_score == max((n.drift.score for n in nodes), default=0)
         assert drift.severity == max((n.drift.severity for n in nodes), default=0)
-        oldest = [
-            n.drift.last_sync_time.ToMilliseconds() for n in nodes if n.HasField("actual_state")
-        ]
+        oldest = [n.drift.last_sync_time.ToMilliseconds() for n in nodes if n.HasField("actual_state")]
         since_ms = {domain: at_ms for domain, at_ms in unknown.items() if domain in domains}
         assert live.oldest_reports.oldest_ms(domains, now_ms, since_ms) == min(oldest, default=None)
-        versions = Counter(
-            n.actual_state.reported_version for n in nodes if n.actual_state.reported_version
-        )
+        versions = Counter(n.actual_state.reported_version for n in nodes if n.actual_state.reported_version)
         held: Counter[str] = Counter()
         for (version, _, _), count in found.releases.items():
             held[version] += count

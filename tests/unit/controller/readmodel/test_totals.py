@@ -65,17 +65,14 @@ def test_group_equals_the_sum_of_its_domains_after_every_change(seed: int) -> No
 def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: random.Random) -> None:
     """Has many nodes run another version and drift, as a new policy does."""
     changed = [
-        each._replace(drift_score=1.0, governing_policy="1.6.0") if chance.random() < 0.5 else each
-        for _, each in held
+        each._replace(drift_score=1.0, governing_policy="1.6.0") if chance.random() < 0.5 else each for _, each in held
     ]
     domains = np.array([domain for domain, _ in held], np.int32)
     spelled = {"governing_policy": (*VERSIONS, "1.6.0")}
     for by, nodes in ((-1, [each for _, each in held]), (1, changed)):
         values = {
             "drift_score": np.array([each.drift_score for each in nodes]),
-            "governing_policy": np.array(
-                [spelled["governing_policy"].index(each.governing_policy) for each in nodes]
-            ),
+            "governing_policy": np.array([spelled["governing_policy"].index(each.governing_policy) for each in nodes]),
         }
         totals.count_many(domains, values, spelled, by, count_nodes=False)
     held[:] = [(domain, each) for (domain, _), each in zip(held, changed, strict=True)]

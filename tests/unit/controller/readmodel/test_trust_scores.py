@@ -52,15 +52,11 @@ class Scene:
             last_verified_time=timestamp(self.now_ms),
             expire_time=timestamp(self.now_ms + 4 * HOUR_MS),
         )
-        self.present(
-            fingerprint="aa" * 32, serial_number="1f", renewed_from=[b"\xbb" * 32], began_s=100
-        )
+        self.present(fingerprint="aa" * 32, serial_number="1f", renewed_from=[b"\xbb" * 32], began_s=100)
         assert self.trust() == (1.0, [])
 
     def write(self, aspect: Any, subject: str = "nodes/n1", /, **fields: Any) -> None:
-        self.zone.submit(
-            lambda p: p.write(ZONE, subject, aspect, aspect.message(**fields), principal="user:a")
-        )
+        self.zone.submit(lambda p: p.write(ZONE, subject, aspect, aspect.message(**fields), principal="user:a"))
         self.region.receive_from(self.zone)
 
     def present(self, began_s: int, **fields: Any) -> None:
@@ -70,9 +66,7 @@ class Scene:
     def revoke(self, domain: str, **kind: Any) -> None:
         spec = revocation_pb2.RevocationSpec(certificates=kind)
         subject = revocation_subject(spec.certificates)
-        self.region.submit(
-            lambda p: p.write(domain, subject, aspects.REVOCATION, spec, principal="user:a")
-        )
+        self.region.submit(lambda p: p.write(domain, subject, aspects.REVOCATION, spec, principal="user:a"))
 
     def trust(self, hours: int = 0, *, is_cut: bool = False) -> tuple[float, list[str]]:
         """Returns the score and its reasons after some hours. Twin and columns must agree."""
@@ -85,9 +79,7 @@ class Scene:
         assert snapshot.column("trust").item() == trust.trust_score
         assert snapshot.column("key_storage").item() == trust.key_storage
         self.bases = {each.name: enum_field_name(each, "basis") for each in trust.steps}
-        assert (
-            build_trust_message(snapshot.trust_concerns(ALL_ROWS).item()).reasons == trust.reasons
-        )
+        assert build_trust_message(snapshot.trust_concerns(ALL_ROWS).item()).reasons == trust.reasons
         return trust.trust_score, [each.reason for each in trust.reasons]
 
 
@@ -101,12 +93,7 @@ def scene(certificate_tree: CertificateTree) -> Scene:
     [
         (aspects.ATTESTATION, {"state": "INTEGRITY_STATE_FAILED"}, 0, "ATTESTATION_FAILED"),
         (aspects.LIFECYCLE, {"phase": "LIFECYCLE_PHASE_QUARANTINED"}, 0, "ISOLATED"),
-        (
-            aspects.RECONNECT_INCIDENT,
-            {"kind": "INCIDENT_KIND_DUPLICATE_AGENT"},
-            0.25,
-            "AGENT_REJECTED",
-        ),
+        (aspects.RECONNECT_INCIDENT, {"kind": "INCIDENT_KIND_DUPLICATE_AGENT"}, 0.25, "AGENT_REJECTED"),
         (aspects.INVENTORY, {"hardware": {"serial": "S-2"}}, 0.25, "HARDWARE_MISMATCH"),
         (aspects.INVENTORY, {}, 0.75, "HARDWARE_UNKNOWN"),
         (aspects.INVENTORY, {"first_hardware": {"serial": "S-1"}}, 0.25, "SERIAL_VANISHED"),
@@ -140,9 +127,7 @@ def test_one_concern_outweighs_all_positive_evidence(
         {"identity": {"principal": "node:n1", "issued_before": {"seconds": 200}}},
     ],
 )
-def test_revocation_applies_until_the_node_has_a_new_certificate(
-    scene: Scene, kind: dict[str, Any]
-) -> None:
+def test_revocation_applies_until_the_node_has_a_new_certificate(scene: Scene, kind: dict[str, Any]) -> None:
     scene.revoke(REGION, **kind)
     assert scene.trust() == (1, []), "only the issuer's domain can revoke"
     scene.revoke(ZONE, **kind)
@@ -154,9 +139,7 @@ def test_revocation_applies_until_the_node_has_a_new_certificate(
 def test_withdrawn_ca_lowers_the_score_of_its_nodes(scene: Scene) -> None:
     aspect = aspects.CERTIFICATE_AUTHORITY
     fact = aspect.message(domain=ZONE, withdrawn=[{"certificate": to_der(scene.authority)}])
-    scene.region.submit(
-        lambda p: p.write(ZONE, f"domains/{ZONE}", aspect, fact, principal="user:a")
-    )
+    scene.region.submit(lambda p: p.write(ZONE, f"domains/{ZONE}", aspect, fact, principal="user:a"))
     assert scene.trust() == (0, ["AUTHORITY_REVOKED"])
 
 
@@ -237,20 +220,10 @@ def test_allowlist_endorses_a_tpm_only_while_it_lists_this_node(scene: Scene) ->
 
 def test_manufacturer_is_trusted_by_root_certificate_and_not_by_name(scene: Scene) -> None:
     manufacturer = Manufacturer()
-    bind(
-        scene,
-        manufacturer="acme",
-        manufacturer_root=hashlib.sha256(to_der(manufacturer.root)).hexdigest(),
-    )
-    for exists, trusted, score in (
-        (True, manufacturer, 1),
-        (False, manufacturer, 0.75),
-        (True, Manufacturer(), 0.75),
-    ):
+    bind(scene, manufacturer="acme", manufacturer_root=hashlib.sha256(to_der(manufacturer.root)).hexdigest())
+    for exists, trusted, score in ((True, manufacturer, 1), (False, manufacturer, 0.75), (True, Manufacturer(), 0.75)):
         scene.write(aspects.EXISTENCE, "tpm-manufacturers/acme", exists=exists)
-        scene.write(
-            aspects.TPM_MANUFACTURER, "tpm-manufacturers/acme", certificates=trusted.root_pem
-        )
+        scene.write(aspects.TPM_MANUFACTURER, "tpm-manufacturers/acme", certificates=trusted.root_pem)
         assert scene.trust()[0] == score
         assert ("HARDWARE" in scene.bases.values()) == (score == 1)
 

@@ -88,9 +88,7 @@ async def test_rows_can_change_during_renumbering(columns: NodeColumns) -> None:
         assert columns.summary(NODE_COUNT + number) == build_node(number)
 
 
-async def test_sliced_queries_survive_renumbering(
-    columns: NodeColumns, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_sliced_queries_survive_renumbering(columns: NodeColumns, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.readmodel.grouping.VALUES_PER_SLICE", 1)
     monkeypatch.setattr("controller.readmodel.subset.ROWS_PER_SLICE", 1)
     names, mask = put_nodes(columns, 20), columns.in_domains({ROOT})
@@ -112,9 +110,7 @@ async def test_redundancy_groups_survive_renumbering(columns: NodeColumns) -> No
 
 
 @pytest.mark.parametrize("is_indexed", [False, True])
-async def test_sbom_index_sees_exactly_the_real_changes(
-    columns: NodeColumns, is_indexed: bool
-) -> None:
+async def test_sbom_index_sees_exactly_the_real_changes(columns: NodeColumns, is_indexed: bool) -> None:
     pending = PendingNodes(columns)
     pending.add_all()
     put_nodes(columns, 20)

@@ -63,9 +63,7 @@ class Compacting:
     async def stored(self) -> None:
         """Waits until the read model is durable."""
         replica = self.replica
-        await until(
-            lambda: replica.store.durable_to == replica.state.next_offset, "a durable read model"
-        )
+        await until(lambda: replica.store.durable_to == replica.state.next_offset, "a durable read model")
 
     async def stop(self) -> None:
         self.life.cancel()

@@ -7,13 +7,7 @@ from pathlib import Path
 import pytest
 
 from controller.eventlog.disk import DiskSpace
-from controller.replica.blobs import (
-    MAX_CHUNK_BYTES,
-    BlobStore,
-    ChunkMissing,
-    InvalidChunk,
-    StoreFull,
-)
+from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, ChunkMissing, InvalidChunk, StoreFull
 from souverix.trust.documents import sha256_digest
 
 CHUNK = b"packages" * 100
@@ -42,9 +36,7 @@ async def test_absent_chunk_is_reported_as_missing(tmp_path: Path) -> None:
 
 
 async def test_invalid_digest_is_not_reported_as_missing(tmp_path: Path) -> None:
-    assert await BlobStore(tmp_path).missing(["../secret", sha256_digest(b"1")]) == [
-        sha256_digest(b"1")
-    ]
+    assert await BlobStore(tmp_path).missing(["../secret", sha256_digest(b"1")]) == [sha256_digest(b"1")]
 
 
 async def test_corrupt_chunk_is_not_served_and_can_be_stored_again(tmp_path: Path) -> None:

@@ -15,13 +15,7 @@ from controller.replica import compaction
 from controller.scheduling.time_slices import TimeSlicer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from tests.unit.controller.replica.compacting import (
-    BUDGET_BYTES,
-    SEGMENT_BYTES,
-    Compacting,
-    leader,
-    small_segments,
-)
+from tests.unit.controller.replica.compacting import BUDGET_BYTES, SEGMENT_BYTES, Compacting, leader, small_segments
 from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["leader", "small_segments"]
@@ -146,9 +140,7 @@ async def test_fetching_the_archive_does_not_scan_the_directory_for_each_segment
     assert scan.call_count == 2
 
 
-async def test_a_standby_archives_for_itself_and_never_trims(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_a_standby_archives_for_itself_and_never_trims(leader: Compacting, tmp_path: Path) -> None:
     standby = Compacting(tmp_path, "r2")
     try:
         await asyncio.wait_for(standby.replica.wait_until_replayed(), DEADLINE_S)
@@ -209,9 +201,7 @@ async def test_compaction_continues_after_a_failure(
     assert await leader.all_offsets() == list(range(leader.replica.state.next_offset))
 
 
-async def test_a_restart_without_the_read_model_replays_the_archive(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_a_restart_without_the_read_model_replays_the_archive(leader: Compacting, tmp_path: Path) -> None:
     await leader.write(120)
     await leader.stored()
     await leader.compaction.run_once()

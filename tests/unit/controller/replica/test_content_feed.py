@@ -17,9 +17,7 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(content_feed, "REPLICATION_GRACE_S", 0.01)
 
 
-async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(content_feed, "MAX_RECENT_ADDITIONS", 2)
     added = ContentFeed()
     other = Following(added)
@@ -27,10 +25,7 @@ async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
     for digests, has_gap in (("ab", False), ("cde", True), ("f", False)):
         added.add(Item(digest=each) for each in digests)
         reply = await other.ask()
-        assert ("".join(each.digest for each in reply.items), reply.has_gap) == (
-            digests[-2:],
-            has_gap,
-        )
+        assert ("".join(each.digest for each in reply.items), reply.has_gap) == (digests[-2:], has_gap)
 
 
 async def test_write_waits_for_one_copy_and_reports_the_slower_replica() -> None:

@@ -11,9 +11,7 @@ from tests.unit.controller.replica.compacting import Compacting, leader
 __all__ = ["leader"]
 
 
-async def test_unchanged_record_is_not_rewritten(
-    leader: Compacting,
-) -> None:
+async def test_unchanged_record_is_not_rewritten(leader: Compacting) -> None:
     record = DurableRecord(leader.log, leader.replica.journal(), "webhook/oncall")
     outcomes = [None, LogUnavailable("no answer"), None]
     with patch.object(leader.log, "put_record", side_effect=outcomes) as keep:

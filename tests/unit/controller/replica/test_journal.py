@@ -127,14 +127,10 @@ async def test_response_is_sent_after_its_commit_is_durable_and_applied(bench: B
     committed = await bench.under_way
     assert (committed.value, committed.offset) == (1, 0)
     assert bench.version(0) == "under way"
-    assert [(a.offset, c.offset, s) for a, c, s in bench.applied] == [
-        (0, 0, len(bench.log.appended[0]))
-    ]
+    assert [(a.offset, c.offset, s) for a, c, s in bench.applied] == [(0, 0, len(bench.log.appended[0]))]
 
 
-async def test_writes_arriving_during_a_commit_share_the_next_one(
-    bench: Bench,
-) -> None:
+async def test_writes_arriving_during_a_commit_share_the_next_one(bench: Bench) -> None:
     await bench.holding()
     writes = [asyncio.ensure_future(bench.write(n)) for n in range(1, 50)]
     await asyncio.sleep(0)
@@ -185,9 +181,7 @@ async def test_other_tasks_run_while_a_large_commit_is_drafted(bench: Bench) -> 
     assert len(bench.log.appended) == 2
 
 
-async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_drafted(
-    bench: Bench,
-) -> None:
+async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_drafted(bench: Bench) -> None:
     drafted = asyncio.Event()
 
     def draft(proposal: Proposal) -> None:
@@ -275,9 +269,7 @@ async def test_rejection_based_on_drafts_waits_for_their_commit(bench: Bench) ->
         await bench.journal.submit(create)
 
 
-async def test_failed_append_drops_its_drafts_and_the_journal_continues(
-    bench: Bench,
-) -> None:
+async def test_failed_append_drops_its_drafts_and_the_journal_continues(bench: Bench) -> None:
     bench.log.failures.append((LogUnavailable("etcd is away"), Stands.NOT_WRITTEN))
     results = await gathered(*(asyncio.ensure_future(bench.write(n)) for n in (1, 2)))
     assert [type(r) for r in results] == [LogUnavailable] * 2
@@ -290,9 +282,7 @@ async def test_failed_append_drops_its_drafts_and_the_journal_continues(
 
 
 @pytest.mark.parametrize("stands", list(Stands))
-async def test_unknown_outcome_is_reported_and_stops_the_journal(
-    bench: Bench, stands: Stands
-) -> None:
+async def test_unknown_outcome_is_reported_and_stops_the_journal(bench: Bench, stands: Stands) -> None:
     bench.log.failures.append((OutcomeUnknown("no answer"), stands))
     with pytest.raises(WriteOutcomeUnknown, match="request_id"):
         await bench.write(1)
@@ -304,9 +294,7 @@ async def test_unknown_outcome_is_reported_and_stops_the_journal(
     assert len(stored) == (1 if stands is Stands.WRITTEN else 0)
 
 
-@pytest.mark.parametrize(
-    "error", [Fenced("newer leader"), HeadMoved("moved"), LogRequestRejected("no")]
-)
+@pytest.mark.parametrize("error", [Fenced("newer leader"), HeadMoved("moved"), LogRequestRejected("no")])
 async def test_definite_rejection_is_not_an_unknown_outcome(bench: Bench, error: LogError) -> None:
     bench.log.failures.append((error, Stands.NOT_WRITTEN))
     with pytest.raises(JournalClosed, match="nothing was written"):
@@ -334,9 +322,7 @@ async def test_closing_releases_all_waiters(bench: Bench) -> None:
         await bench.write(2)
 
 
-async def test_internal_error_stops_the_journal_and_releases_all_waiters(
-    bench: Bench,
-) -> None:
+async def test_internal_error_stops_the_journal_and_releases_all_waiters(bench: Bench) -> None:
     bench.fault = ZeroDivisionError("a bug")
     with pytest.raises(WriteOutcomeUnknown):
         await bench.write(1)
@@ -387,9 +373,7 @@ async def test_request_that_does_not_fit_any_more_goes_into_the_next_commit(benc
 async def test_oversized_request_does_not_affect_others(bench: Bench) -> None:
     await bench.holding()
     small = asyncio.ensure_future(bench.write(1))
-    large = asyncio.ensure_future(
-        bench.journal.submit(lambda p: fill(p, 2, MAX_PROPOSED_BYTES + 200_000))
-    )
+    large = asyncio.ensure_future(bench.journal.submit(lambda p: fill(p, 2, MAX_PROPOSED_BYTES + 200_000)))
     other = asyncio.ensure_future(bench.write(3))
     await asyncio.sleep(0)
     bench.log.gate.set()

@@ -42,20 +42,14 @@ def receipt_of(writer: MemoryController, sequence: int) -> receipt_pb2.WriteRece
         domain="region-a",
         controller=writer.name,
         incarnation="1",
-        positions=[
-            receipt_pb2.WritePosition(domain="region-a", lane="LANE_CONTROL", sequence=sequence)
-        ],
+        positions=[receipt_pb2.WritePosition(domain="region-a", lane="LANE_CONTROL", sequence=sequence)],
     )
 
 
 async def test_response_waits_until_its_events_are_applied_locally(waiting: Waiting) -> None:
     write = waiting.region.write_policy("region-a", "v1")
-    response = policy_pb2.CreatePolicyResponse(
-        receipt=receipt_of(waiting.region, write.sequence)
-    ).SerializeToString()
-    wait_for_write = asyncio.create_task(
-        waiting.arrivals.wait_for_write(CREATE, response, DEADLINE_S)
-    )
+    response = policy_pb2.CreatePolicyResponse(receipt=receipt_of(waiting.region, write.sequence)).SerializeToString()
+    wait_for_write = asyncio.create_task(waiting.arrivals.wait_for_write(CREATE, response, DEADLINE_S))
     await asyncio.sleep(0)
     assert not wait_for_write.done()
 
@@ -64,9 +58,7 @@ async def test_response_waits_until_its_events_are_applied_locally(waiting: Wait
     assert await wait_for_write == response
 
 
-async def test_delayed_events_are_reported_as_in_transit(
-    waiting: Waiting,
-) -> None:
+async def test_delayed_events_are_reported_as_in_transit(waiting: Waiting) -> None:
     write = waiting.region.write_policy("region-a", "v1")
     response = node_pb2.BatchCreateNodesResponse()
     for number in (write.sequence, write.sequence + 1):

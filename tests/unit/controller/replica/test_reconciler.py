@@ -37,9 +37,7 @@ class Copier(Reconciler[str]):
 
     commit_interval_s = 0.1
 
-    def __init__(
-        self, replica: Replica, versions: Callable[[str], list[str]] = lambda subject: [subject]
-    ) -> None:
+    def __init__(self, replica: Replica, versions: Callable[[str], list[str]] = lambda subject: [subject]) -> None:
         super().__init__(replica)
         self._versions = versions
 
@@ -93,9 +91,7 @@ async def write(controller: Controller, *ids: str) -> list[str]:
     return subjects
 
 
-async def test_existing_and_new_keys_are_reconciled_in_few_commits(
-    controller: Controller,
-) -> None:
+async def test_existing_and_new_keys_are_reconciled_in_few_commits(controller: Controller) -> None:
     copier = Copier(controller.replica)
     before = await write(controller, *(f"p{number}" for number in range(300)))
     begun = controller.replica.state.next_offset
@@ -106,9 +102,7 @@ async def test_existing_and_new_keys_are_reconciled_in_few_commits(
         await until(lambda: copier.has_copied(new), "the copy of the new one")
 
 
-async def test_failing_key_is_retried_without_affecting_others(
-    controller: Controller,
-) -> None:
+async def test_failing_key_is_retried_without_affecting_others(controller: Controller) -> None:
     problems = {"policies/p1": ["x"] * 2, "policies/p2": ["x"]}
 
     def versions(subject: str) -> list[str]:

@@ -6,12 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.config.sections import (
-    ControllerConfig,
-    ControllerSection,
-    ParentSection,
-    TrustSection,
-)
+from controller.config.sections import ControllerConfig, ControllerSection, ParentSection, TrustSection
 from controller.errors.exceptions import JournalClosed, WriteOutcomeUnknown
 from controller.eventlog.errors import LogCorrupt, LogUnavailable, OutcomeUnknown
 from controller.eventlog.port import Head, LeadershipLease
@@ -178,9 +173,7 @@ async def test_write_in_flight_during_lease_loss_has_an_unknown_outcome(make: Ma
         await asyncio.wait_for(writing, DEADLINE_S)
 
 
-async def test_stored_commit_with_unknown_outcome_is_applied_when_read_back(
-    make: Make,
-) -> None:
+async def test_stored_commit_with_unknown_outcome_is_applied_when_read_back(make: Make) -> None:
     one = await make("r1").leader()
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
@@ -217,12 +210,8 @@ async def test_inconsistent_log_stops_the_standby(make: Make) -> None:
     life = two.start()
     await two.ready()
     journal = one.replica.journal()
-    await one.log.append(
-        one.log.leases[0].leadership, journal.head, event_pb2.Commit(offset=0).SerializeToString()
-    )
-    await one.log.append(
-        one.log.leases[0].leadership, await one.log.head(), b"\xff no commit at all"
-    )
+    await one.log.append(one.log.leases[0].leadership, journal.head, event_pb2.Commit(offset=0).SerializeToString())
+    await one.log.append(one.log.leases[0].leadership, await one.log.head(), b"\xff no commit at all")
     with pytest.raises(Exception, match="parsing"):
         await asyncio.wait_for(life, DEADLINE_S)
     assert not two.replica.is_leader
@@ -288,18 +277,14 @@ async def test_unexpected_leader_task_exit_is_an_error(make: Make) -> None:
         await asyncio.wait_for(one.start(), DEADLINE_S)
 
 
-async def test_leader_task_that_fails_with_its_journal_does_not_stop_the_replica(
-    make: Make,
-) -> None:
+async def test_leader_task_that_fails_with_its_journal_does_not_stop_the_replica(make: Make) -> None:
     runs: list[int] = []
 
     async def leader_task(journal: Journal) -> None:
         runs.append(journal.fencing_token)
         if len(runs) == 1:
             await journal.submit(
-                lambda p: p.write(
-                    "edge-a1", "policies/p1", POLICY, policy_pb2.PolicySpec(), principal="a"
-                )
+                lambda p: p.write("edge-a1", "policies/p1", POLICY, policy_pb2.PolicySpec(), principal="a")
             )
         await asyncio.Event().wait()
 
@@ -388,9 +373,7 @@ async def test_witness_is_updated_as_the_log_grows(make: Make, tmp_path: Path) -
     await until(kept, "the witness")
 
 
-async def test_election_retries_while_the_log_is_unavailable(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_election_retries_while_the_log_is_unavailable(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     one = make("r1")
     monkeypatch.setattr("controller.replica.replica.RETRY_S", 0.01)
     answers = [LogUnavailable("away"), LogUnavailable("away")]
@@ -406,9 +389,7 @@ async def test_election_retries_while_the_log_is_unavailable(
     assert answers == []
 
 
-async def test_corrupt_log_during_election_is_fatal(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_corrupt_log_during_election_is_fatal(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     one = make("r1")
 
     async def head() -> Head:

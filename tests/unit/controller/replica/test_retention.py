@@ -32,19 +32,8 @@ from federation.events.names import format_event_name
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, event_log_pb2, node_pb2
 from tests.clock import Clock
 from tests.unit.controller.harness import as_caller
-from tests.unit.controller.replica.archive_steps import (
-    DAY_MS,
-    archived,
-    few_at_once,
-    kept,
-    report,
-)
-from tests.unit.controller.replica.compacting import (
-    SEGMENT_BYTES,
-    Compacting,
-    leader,
-    small_segments,
-)
+from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept, report
+from tests.unit.controller.replica.compacting import SEGMENT_BYTES, Compacting, leader, small_segments
 from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["few_at_once", "leader", "small_segments"]
@@ -84,9 +73,7 @@ async def test_superseded_reports_are_pruned(leader: Compacting) -> None:
     assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
 
 
-async def test_replica_that_lost_its_store_replays_a_pruned_log(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_replica_that_lost_its_store_replays_a_pruned_log(leader: Compacting, tmp_path: Path) -> None:
     await archived(leader, 150)
     assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     state = leader.replica.state
@@ -110,9 +97,7 @@ async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
     monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
     for _ in range(15):
         await leader.replica.journal().submit(
-            lambda proposal: write_audit(
-                proposal, audit_pb2.AuditRecord(action="test"), domain="zone"
-            )
+            lambda proposal: write_audit(proposal, audit_pb2.AuditRecord(action="test"), domain="zone")
         )
         await report(leader, 3)
     await archived(leader, 100)
@@ -124,9 +109,7 @@ async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
         assert not standby.replica.is_leader
         request = audit_pb2.WatchAuditEntriesRequest(from_oldest=True)
         for sequence, host in zip(range(1, 16), cycle((leader, standby))):
-            async with aclosing(
-                AuditService(host.replica).watch_audit_entries(request, as_caller())
-            ) as watch:
+            async with aclosing(AuditService(host.replica).watch_audit_entries(request, as_caller())) as watch:
                 response = await anext(watch)
             assert response.changed.sequence == sequence
             request.resume_token = response.resume_token
@@ -134,9 +117,7 @@ async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
         await standby.stop()
 
 
-async def test_event_log_api_marks_pruned_ranges(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_event_log_api_marks_pruned_ranges(leader: Compacting, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
     await archived(leader, 150)
     assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
@@ -178,12 +159,8 @@ def on_hold(at: Compacting, domain: str) -> ArchivePruner:
     return kept(at, HistorySection(domains=(DomainHistorySection(domain, hold=True),)))
 
 
-@pytest.mark.parametrize(
-    ("domain", "removes"), [("zone", False), ("region", False), ("other", True)]
-)
-async def test_hold_retains_all_events_of_its_subtree(
-    leader: Compacting, domain: str, removes: bool
-) -> None:
+@pytest.mark.parametrize(("domain", "removes"), [("zone", False), ("region", False), ("other", True)])
+async def test_hold_retains_all_events_of_its_subtree(leader: Compacting, domain: str, removes: bool) -> None:
     before = await archived(leader, 150)
     assert await on_hold(leader, domain).prune_next(wall_clock_ms() + 500 * DAY_MS) == removes
     assert leader.log.directory.segment_path(before[0]).exists() != removes
@@ -200,9 +177,7 @@ async def test_hold_on_an_unknown_domain_retains_everything_and_warns_repeatedly
     assert caplog.text.count("unknown domain in history.domains") == 2
 
 
-async def test_replica_on_hold_retains_files_that_others_have_pruned(
-    leader: Compacting,
-) -> None:
+async def test_replica_on_hold_retains_files_that_others_have_pruned(leader: Compacting) -> None:
     before = await archived(leader, 150)
     directory = leader.log.directory
     run_job(PruningJob(str(directory.path), [file_name(before[0])], [], {}))
@@ -211,9 +186,7 @@ async def test_replica_on_hold_retains_files_that_others_have_pruned(
     assert directory.segment_path(before[0]).exists()
 
 
-async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(
-    leader: Compacting,
-) -> None:
+async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(leader: Compacting) -> None:
     first, *_ = await archived(leader, 150)
     log = leader.log
     offset = first.first + 3
@@ -255,9 +228,7 @@ async def restarted(at: Compacting, directory: Path, limit_bytes: int) -> Compac
     return again
 
 
-async def test_log_near_its_size_limit_shortens_retention(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_log_near_its_size_limit_shortens_retention(leader: Compacting, tmp_path: Path) -> None:
     await archived(leader, 150)
     used = await leader.log.measure_storage()
     assert used.store is not None
@@ -273,9 +244,7 @@ async def test_log_near_its_size_limit_shortens_retention(
         await tight.stop()
 
 
-async def test_log_at_its_size_limit_rejects_writes_with_a_remedy(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_log_at_its_size_limit_rejects_writes_with_a_remedy(leader: Compacting, tmp_path: Path) -> None:
     await archived(leader, 60)
     full = await restarted(leader, tmp_path, 1024)
     try:
@@ -296,16 +265,12 @@ async def test_nothing_is_pruned_without_a_copy(leader: Compacting, tmp_path: Pa
         await retained.copy_all()
 
 
-def test_unusable_copy_destination_is_a_configuration_error(
-    leader: Compacting,
-) -> None:
+def test_unusable_copy_destination_is_a_configuration_error(leader: Compacting) -> None:
     with pytest.raises(ConfigError, match=r"history\.copies"):
         kept(leader, HistorySection(copies="gopher://archive"))
 
 
-async def test_newly_archived_commits_are_copied_before_pruning(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_newly_archived_commits_are_copied_before_pruning(leader: Compacting, tmp_path: Path) -> None:
     retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
     await retained.copy_all()
     first, *_ = await archived(leader, 150)
@@ -326,9 +291,7 @@ async def test_corrupt_segment_is_copied_once_repaired(leader: Compacting, tmp_p
     assert (tmp_path / "copies" / file.name).read_bytes() == intact
 
 
-async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(
-    leader: Compacting,
-) -> None:
+async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(leader: Compacting) -> None:
     await archived(leader, 150)
     log = leader.log
     for count in (1, 1, 2):
@@ -338,9 +301,7 @@ async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
 
 
-async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(leader: Compacting, tmp_path: Path) -> None:
     await archived(leader, 60)
     full = await restarted(leader, tmp_path, 1024)
     try:
@@ -353,9 +314,7 @@ async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(
         await full.stop()
 
 
-async def test_a_full_log_on_hold_keeps_its_complete_segments(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_a_full_log_on_hold_keeps_its_complete_segments(leader: Compacting, tmp_path: Path) -> None:
     before = await archived(leader, 60)
     full = await restarted(leader, tmp_path, 1024)
     try:
@@ -384,9 +343,7 @@ async def test_state_history_is_pruned_from_segments_already_pruned_for_reports(
     assert sizes[1] < sizes[0] - 2 * SEGMENT_BYTES
 
 
-async def test_disk_usage_is_known_after_another_replica_prunes_the_archive(
-    leader: Compacting,
-) -> None:
+async def test_disk_usage_is_known_after_another_replica_prunes_the_archive(leader: Compacting) -> None:
     await archived(leader, 150)
     other = ArchivedLog(leader.stored_log, leader.log.directory)
     await other.open(leader.replica.log_nonce)

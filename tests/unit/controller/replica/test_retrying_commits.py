@@ -13,9 +13,7 @@ from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.writes.signing_blocked import signing_blocked_error
 
 
-async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retrying_commits, "KEY_RETRY_S", 0)
     task = mock.AsyncMock(side_effect=map(signing_blocked_error, (KEY_UNKNOWN, KEY_SUPERSEDED)))
 

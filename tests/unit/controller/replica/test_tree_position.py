@@ -52,16 +52,10 @@ async def test_zone_configured_with_a_different_parent_does_not_start(tree: Tree
     assert "global" in reply.receipt.durable_at
 
 
-async def test_region_that_registers_another_regions_zone_is_notified_and_stays_connected(
-    tree: Tree,
-) -> None:
-    request = domain_pb2.RegisterChildRequest(
-        domain_id="zone", public_key=tree["zone"].signer.public_key
-    )
+async def test_region_that_registers_another_regions_zone_is_notified_and_stays_connected(tree: Tree) -> None:
+    request = domain_pb2.RegisterChildRequest(domain_id="zone", public_key=tree["zone"].signer.public_key)
     await tree["b"].api.register_child(request, as_caller())
-    await until(
-        lambda: find_domains_with_collision(tree["b"].state, "domains/zone"), "the name clash"
-    )
+    await until(lambda: find_domains_with_collision(tree["b"].state, "domains/zone"), "the name clash")
     reply = await tree["b"].create_policy("b", "after", durable_at="global")
     assert "global" in reply.receipt.durable_at
     assert tree["global"].state.authority.records["zone"].parent == "a"

@@ -28,13 +28,7 @@ from controller.replica.writes import (
     WriteContext,
     Writer,
 )
-from federation.errors import (
-    AuthorityError,
-    DomainOutOfScope,
-    EtagMismatch,
-    InvalidWrite,
-    RequestIdReused,
-)
+from federation.errors import AuthorityError, DomainOutOfScope, EtagMismatch, InvalidWrite, RequestIdReused
 from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane, StreamId
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2
@@ -176,11 +170,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
 
 async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: Bench) -> None:
     receipt = await bench.receipt(bench.call())
-    assert (receipt.domain, receipt.controller, receipt.incarnation) == (
-        "region-a",
-        "region-a-control",
-        "1",
-    )
+    assert (receipt.domain, receipt.controller, receipt.incarnation) == ("region-a", "region-a-control", "1")
     assert receipt.commit_offset == bench.state.next_offset - 1
     assert list(receipt.durable_at) == ["region-a"]
     assert not receipt.unconfirmed
@@ -216,9 +206,7 @@ async def test_subtree_write_is_audited_in_the_affected_domain(bench: Bench) -> 
 async def test_each_write_in_a_shared_commit_has_an_audit_entry(bench: Bench) -> None:
     calls = [bench.call(policy=f"p{n}") for n in range(20)]
     await asyncio.gather(*(bench.writer.execute(call) for call in calls))
-    assert sorted(record.resource for record in bench.audited()) == sorted(
-        call.resource for call in calls
-    )
+    assert sorted(record.resource for record in bench.audited()) == sorted(call.resource for call in calls)
 
 
 async def test_rejected_write_changes_nothing_and_is_not_audited_as_allowed(bench: Bench) -> None:
@@ -305,9 +293,7 @@ async def test_two_principals_may_use_one_request_id(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("policy", ["p2", "p", "p11"])
-async def test_request_id_reused_for_a_different_request_is_rejected(
-    bench: Bench, policy: str
-) -> None:
+async def test_request_id_reused_for_a_different_request_is_rejected(bench: Bench, policy: str) -> None:
     await bench.receipt(bench.call(request_id="r1"))
     with pytest.raises(RequestIdReused) as refused:
         await bench.writer.execute(bench.call(policy=policy, request_id="r1"))
@@ -350,17 +336,13 @@ async def test_caller_can_wait_for_upstream_durability(bench: Bench) -> None:
     assert list((await asyncio.wait_for(writing, 60)).durable_at) == ["region-a", "global"]
 
 
-async def test_level_that_is_not_reached_in_time_is_missing_from_the_receipt(
-    bench: Bench,
-) -> None:
+async def test_level_that_is_not_reached_in_time_is_missing_from_the_receipt(bench: Bench) -> None:
     receipt = await bench.receipt(bench.call(durable_at="global", remaining_s=0.02))
     assert list(receipt.durable_at) == ["region-a"]
     assert bench.versions() == ["v1"]
 
 
-async def test_durability_level_outside_the_path_is_rejected_before_writing(
-    bench: Bench,
-) -> None:
+async def test_durability_level_outside_the_path_is_rejected_before_writing(bench: Bench) -> None:
     with pytest.raises(InvalidWrite, match="region-a, global"):
         await bench.writer.execute(bench.call(durable_at="edge-a1"))
     assert bench.versions() == []
@@ -387,9 +369,7 @@ async def test_rejection_by_the_master_of_record_is_returned_to_the_caller(bench
         await bench.writer.execute(bench.call(domain="edge-a1"))
 
 
-async def test_write_under_autonomy_is_marked_unconfirmed_and_audited_as_such(
-    bench: Bench,
-) -> None:
+async def test_write_under_autonomy_is_marked_unconfirmed_and_audited_as_such(bench: Bench) -> None:
     receipt = await bench.receipt(bench.call(domain="edge-a1"))
     assert receipt.unconfirmed
     [write] = bench.state.siblings(Key("edge-a1", "policies/p1", POLICY))
@@ -432,9 +412,7 @@ REFUSED = ForwardedStatus(grpc.StatusCode.ABORTED.value[0], "refused", b"")
 
 
 @pytest.mark.parametrize("failure", [UNKNOWN, UNKNOWN_FURTHER_ON])
-async def test_forwarded_write_with_unknown_outcome_never_executes_locally(
-    bench: Bench, failure: Exception
-) -> None:
+async def test_forwarded_write_with_unknown_outcome_never_executes_locally(bench: Bench, failure: Exception) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, failure
     call = bench.call(domain="edge-a1", request_id="r1")
     with pytest.raises(type(failure)):
@@ -453,9 +431,7 @@ async def test_forwarded_write_with_unknown_outcome_never_executes_locally(
 
 
 @pytest.mark.parametrize("failure", [NOT_SENT, REFUSED])
-async def test_write_known_not_to_have_executed_remotely_may_execute_locally(
-    bench: Bench, failure: Exception
-) -> None:
+async def test_write_known_not_to_have_executed_remotely_may_execute_locally(bench: Bench, failure: Exception) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, failure
     call = bench.call(domain="edge-a1", request_id="r1")
     with pytest.raises(type(failure)):
@@ -464,9 +440,7 @@ async def test_write_known_not_to_have_executed_remotely_may_execute_locally(
     assert (await bench.receipt(call)).unconfirmed
 
 
-async def test_write_executes_under_autonomy_if_a_later_hop_is_down(
-    bench: Bench,
-) -> None:
+async def test_write_executes_under_autonomy_if_a_later_hop_is_down(bench: Bench) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, NoRoute("edge-a1-control", "between")
     receipt = await bench.receipt(bench.call(domain="edge-a1", request_id="r1"))
     assert receipt.unconfirmed

@@ -38,9 +38,7 @@ async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = Fal
         return
     policy = key.subject.partition("/")[2]
     await at.replica.journal().submit(
-        lambda p: write_policy(
-            p, key.domain, policy, body, principal="user:test", unconfirmed=unconfirmed
-        )
+        lambda p: write_policy(p, key.domain, policy, body, principal="user:test", unconfirmed=unconfirmed)
     )
 
 
@@ -66,9 +64,7 @@ class CutOffZone:
         conflict_id = conflicts.open_keys[key]
         await until(lambda: conflict_id in conflicts.recorded, "the record")
         assert self.value(key) == winner
-        return conflict_pb2.RestoreConflictValueRequest(
-            name=f"conflicts/{conflict_id}", controller=self.top.name
-        )
+        return conflict_pb2.RestoreConflictValueRequest(name=f"conflicts/{conflict_id}", controller=self.top.name)
 
     def value(self, key: Key) -> Any:
         winner = self.here.state.winner(key)
@@ -76,9 +72,7 @@ class CutOffZone:
 
 
 @contextlib.asynccontextmanager
-async def cut_off_zone(
-    directory: Path, autonomy: authority_pb2.Autonomy | None = None
-) -> AsyncIterator[CutOffZone]:
+async def cut_off_zone(directory: Path, autonomy: authority_pb2.Autonomy | None = None) -> AsyncIterator[CutOffZone]:
     async with federation_in(directory) as federation:
         top = await federation.start_root()
         here = await federation.start_below(top, "zone-a-control", ZONE, autonomy=autonomy)

@@ -25,9 +25,7 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),), "timeout": DE
 async def start_enforcing(tree: Tree) -> None:
     """Starts all controllers with roles enforced."""
     for place in tree.places.values():
-        place.config = dataclasses.replace(
-            place.config, access=AccessSection("enforce", ("user:admin",))
-        )
+        place.config = dataclasses.replace(place.config, access=AccessSection("enforce", ("user:admin",)))
     await tree.start()
 
 

@@ -160,19 +160,11 @@ async def test_required_fields_of_optional_messages(tmp_path: Path) -> None:
         check = Auditor((await federation.start_root()).stub).call
 
         await check("CreateNode", node_id="n1")
-        await check(
-            "IssueCommand", targets={"nodes": ["n1"]}, action={"run_script": {"script": "a"}}
-        )
+        await check("IssueCommand", targets={"nodes": ["n1"]}, action={"run_script": {"script": "a"}})
         await check("CreateDomain", domain_id="d", spec={"parent": "global", "freezes": [freeze]})
+        await check("CreatePolicy", domain="d", policy_id="p", spec={"value_limits": [limit]})
         await check(
-            "CreatePolicy",
-            domain="d",
-            policy_id="p",
-            spec={"value_limits": [limit]},
-        )
-        await check(
-            "UpdateAttestationPolicy",
-            policy={"name": "domains/d/attestation-policy", "spec": {"rules": [rule]}},
+            "UpdateAttestationPolicy", policy={"name": "domains/d/attestation-policy", "spec": {"rules": [rule]}}
         )
         await check("RevokeCertificate", identity={"principal": "node:n1"}, reason="stolen")
         await check("CreateArtifact", domain="d", artifact_id="a", spec=artifact)
@@ -182,9 +174,7 @@ async def test_required_fields_of_optional_messages(tmp_path: Path) -> None:
 def test_a_resource_is_output_only_except_for_its_declared_parts(method: str) -> None:
     resource = METHODS[method].input_type.fields_by_number[1].message_type
     inputs = {
-        field.name
-        for field in resource.fields
-        if OUTPUT_ONLY not in field.GetOptions().Extensions[field_behavior]
+        field.name for field in resource.fields if OUTPUT_ONLY not in field.GetOptions().Extensions[field_behavior]
     }
     assert inputs - {"desired_state"} == {"name", "etag", "spec"}
 
@@ -194,12 +184,7 @@ def test_comments_and_annotations_agree_on_required_fields() -> None:
     for file in (each for each in contract.file if each.package == "souverix.v1"):
         for location in file.source_code_info.location:
             match list(location.path):
-                case [
-                    file.MESSAGE_TYPE_FIELD_NUMBER,
-                    message,
-                    DescriptorProto.FIELD_FIELD_NUMBER,
-                    index,
-                ]:
+                case [file.MESSAGE_TYPE_FIELD_NUMBER, message, DescriptorProto.FIELD_FIELD_NUMBER, index]:
                     field = file.message_type[message].field[index]
                     says_required = "Required." in location.leading_comments
                     assert says_required == is_required(field.options), (file.name, field.name)

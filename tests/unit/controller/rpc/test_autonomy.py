@@ -22,13 +22,7 @@ from federation.errors import AuthorityError, InsufficientAutonomy
 from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
-from souverix.v1 import (
-    authority_pb2,
-    connectivity_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.unit.controller.features.rollouts.two_people import version_of
 from tests.unit.controller.harness import Controller, as_caller
@@ -71,21 +65,13 @@ def transition(name: str, **details: str) -> Call:
 
 def binding(binding_id: str) -> Call:
     spec = {"role": "ROLE_VIEWER", "members": ["user:bob"]}
-    return (
-        "access",
-        "CreateRoleBinding",
-        {"domain": ZONE, "binding_id": binding_id, "spec": spec},
-    )
+    return ("access", "CreateRoleBinding", {"domain": ZONE, "binding_id": binding_id, "spec": spec})
 
 
 #: What the zone has before it is cut off.
 BEFORE: list[Call] = [
     ("domain", "CreateDomain", {"domain_id": "lab", "spec": {"parent": ZONE}}),
-    (
-        "policy",
-        "CreatePolicy",
-        {"domain": "lab", "policy_id": "lab", "spec": {"components": app("9")}},
-    ),
+    ("policy", "CreatePolicy", {"domain": "lab", "policy_id": "lab", "spec": {"components": app("9")}}),
     ("node", "CreateNode", {"domain": ZONE, "node_id": "n1", "spec": {}}),
     transition("ENROLL"),
     transition("ACTIVATE"),
@@ -102,10 +88,7 @@ NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, policy("p", **V2)),
     (VERSIONS, ("policy", "DeletePolicy", {"name": f"domains/{ZONE}/policies/base"})),
     (VERSIONS, ("node", "UpdateNode", desired(**V2))),
-    (
-        VERSIONS,
-        ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["canary"]}}}),
-    ),
+    (VERSIONS, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["canary"]}}})),
     (VERSIONS, ("node", "MoveNode", {"name": "nodes/n1", "domain": "lab"})),
     (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
     (VERSIONS, order("UNDO")),
@@ -120,23 +103,12 @@ NEEDS: list[tuple[str, Call]] = [
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
     (OPERATE, transition("DEGRADE")),
     (OPERATE, ("domain", "CreateDomain", {"domain_id": "d", "spec": {"parent": ZONE}})),
-    (
-        OPERATE,
-        (
-            "domain",
-            "RegisterChild",
-            {"domain_id": "c", "public_key": Ed25519Signer.generate().public_key},
-        ),
-    ),
+    (OPERATE, ("domain", "RegisterChild", {"domain_id": "c", "public_key": Ed25519Signer.generate().public_key})),
     (OPERATE, ("domain", "RetireDomain", {"name": "domains/lab", "reason": "why"})),
 ]
 
 ALWAYS_ALLOWED: list[Call] = [
-    (
-        "revocation",
-        "RevokeCertificate",
-        {"domain": ZONE, "identity": {"principal": "user:bob"}, "reason": "why"},
-    ),
+    ("revocation", "RevokeCertificate", {"domain": ZONE, "identity": {"principal": "user:bob"}, "reason": "why"}),
     ("access", "DeleteRoleBinding", {"name": f"domains/{ZONE}/bindings/bob"}),
     transition("QUARANTINE", exit_condition="examined"),
     order("PAUSE"),
@@ -149,9 +121,7 @@ async def call(place: Controller, what: Call, *, dry_run: bool = True) -> Any:
     module, method, fields = what
     request = getattr(import_module(f"souverix.v1.{module}_pb2"), f"{method}Request")(**fields)
     request.validate_only = dry_run
-    return await getattr(place.api, "".join(f"_{c}" if c.isupper() else c for c in method))(
-        request, as_caller()
-    )
+    return await getattr(place.api, "".join(f"_{c}" if c.isupper() else c for c in method))(request, as_caller())
 
 
 class Pair:
@@ -187,9 +157,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
         yield made
 
 
-async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unreachable(
-    pair: Pair,
-) -> None:
+async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unreachable(pair: Pair) -> None:
     for flag in (OPERATE, POLICIES, VERSIONS):
         await pair.declare(*({OPERATE, POLICIES, VERSIONS} - {flag}))
         for what in (what for needed, what in NEEDS if needed == flag):
@@ -219,10 +187,7 @@ async def test_site_reports_its_current_autonomy(pair: Pair) -> None:
 
 async def test_batch_is_restricted_per_item(pair: Pair) -> None:
     await pair.declare(OPERATE)
-    items = [
-        {"domain": ZONE, "node_id": "a"},
-        {"domain": ZONE, "node_id": "b", "desired_state": V2},
-    ]
+    items = [{"domain": ZONE, "node_id": "a"}, {"domain": ZONE, "node_id": "b", "desired_state": V2}]
     reply = await call(pair.here, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
     assert [each.status.metadata.get("permission") for each in reply.results] == [None, VERSIONS]
 
@@ -236,9 +201,7 @@ async def test_protective_actions_need_no_flag(pair: Pair, master: str) -> None:
         await call(pair.here, transition("RELEASE_FROM_QUARANTINE"))
 
 
-async def test_root_is_never_restricted_and_accepts_writes_from_a_restricted_zone(
-    pair: Pair,
-) -> None:
+async def test_root_is_never_restricted_and_accepts_writes_from_a_restricted_zone(pair: Pair) -> None:
     await pair.declare()
     key = Key(ZONE, "nodes/n1", aspects.DESIRED_STATE)
     await pair.here.write(key, node_pb2.DesiredState(components=app("2.0")))
@@ -248,9 +211,7 @@ async def test_root_is_never_restricted_and_accepts_writes_from_a_restricted_zon
     assert not is_autonomy_restricted(pair.top.replica)
 
 
-@pytest.mark.parametrize(
-    ("mode", "on_time_s"), [("PERIODIC", 60 + 60), ("OPPORTUNISTIC", 120), ("MANUAL", 120)]
-)
+@pytest.mark.parametrize(("mode", "on_time_s"), [("PERIODIC", 60 + 60), ("OPPORTUNISTIC", 120), ("MANUAL", 120)])
 async def test_periodic_zone_is_restricted_only_when_its_sync_is_overdue(
     tmp_path: Path, mode: str, on_time_s: int
 ) -> None:

@@ -19,13 +19,7 @@ from grpc_status import rpc_status
 from controller.auth.caller import Caller
 from controller.errors.exceptions import JournalOverloaded, ServiceError
 from controller.rpc import calls
-from controller.rpc.calls import (
-    ANONYMOUS,
-    REJECTIONS_BURST,
-    CallInterceptor,
-    RejectionAudit,
-    get_caller,
-)
+from controller.rpc.calls import ANONYMOUS, REJECTIONS_BURST, CallInterceptor, RejectionAudit, get_caller
 from federation.errors import DomainOutOfScope, NotFound
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
@@ -81,9 +75,7 @@ class Calling:
     channel: grpc.aio.Channel
     served: Controller
 
-    def unary(
-        self, method: str = "UpdateThing", request: bytes | None = None, **options: Any
-    ) -> Any:
+    def unary(self, method: str = "UpdateThing", request: bytes | None = None, **options: Any) -> Any:
         call: Any = self.channel.unary_unary(f"/test.Service/{method}")
         data = REQUEST.SerializeToString() if request is None else request
         return call(data, timeout=DEADLINE_S, **options)
@@ -113,9 +105,7 @@ async def calling(root: Controller) -> AsyncIterator[Calling]:
         "Written": grpc.unary_stream_rpc_method_handler(service.writing, parse, serialise),
     }
     server = grpc.aio.server(interceptors=[CallInterceptor(RejectionAudit(root.replica))])
-    server.add_generic_rpc_handlers(
-        (grpc.method_handlers_generic_handler("test.Service", handlers),)
-    )
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Service", handlers),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
@@ -209,9 +199,7 @@ async def test_error_that_quotes_a_huge_request_is_still_delivered(calling: Call
 
 
 @pytest.mark.parametrize("method", ["Follow", "Written"])
-async def test_stream_error_follows_the_messages_already_sent(
-    calling: Calling, method: str
-) -> None:
+async def test_stream_error_follows_the_messages_already_sent(calling: Calling, method: str) -> None:
     calling.service.raises = NotFound("gone")
     stream = calling.stream(method)
     assert await stream.read() is not grpc.aio.EOF

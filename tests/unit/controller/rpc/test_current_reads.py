@@ -61,18 +61,14 @@ def policy(place: Controller, metadata: Any = CURRENT) -> Any:
     return place.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
 
 
-def read(
-    place: Controller, domain: str, metadata: Any = CURRENT, *, subtree: bool = False, **fields: Any
-) -> Any:
+def read(place: Controller, domain: str, metadata: Any = CURRENT, *, subtree: bool = False, **fields: Any) -> Any:
     """Asks for the nodes of a domain."""
     fleet: Any = Stub(place.channel)
     request = node_pb2.ListNodesRequest(domain=domain, include_subtree=subtree, **fields)
     return fleet.ListNodes(request, timeout=DEADLINE_S, metadata=metadata)
 
 
-async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(
-    above: tuple[Controller, Tree],
-) -> None:
+async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(above: tuple[Controller, Tree]) -> None:
     top, tree = above
     for domain in ("global", "zone", ""):
         await read(top, domain, subtree=True)
@@ -86,9 +82,7 @@ async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(
         assert "zone" in message
 
 
-async def test_staleness_is_also_reported_in_response_metadata(
-    above: tuple[Controller, Tree],
-) -> None:
+async def test_staleness_is_also_reported_in_response_metadata(above: tuple[Controller, Tree]) -> None:
     top, tree = above
     request = policy_pb2.GetPolicyRequest(name="domains/zone/policies/p1")
 
@@ -123,9 +117,7 @@ async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
     assert [node.id for node in (await read(top, "global")).nodes] == ["n1"]
 
 
-async def test_link_between_periodic_syncs_is_not_reported_as_down(
-    above: tuple[Controller, Tree],
-) -> None:
+async def test_link_between_periodic_syncs_is_not_reported_as_down(above: tuple[Controller, Tree]) -> None:
     top, tree = above
 
     async def cause() -> Any:
@@ -141,9 +133,7 @@ async def test_link_between_periodic_syncs_is_not_reported_as_down(
     assert await cause() == "schedule"
 
 
-async def test_list_without_age_fields_reports_partial_staleness(
-    above: tuple[Controller, Tree],
-) -> None:
+async def test_list_without_age_fields_reports_partial_staleness(above: tuple[Controller, Tree]) -> None:
     top, tree = above
 
     async def told(**scope: Any) -> bool:
@@ -159,9 +149,7 @@ async def test_list_without_age_fields_reports_partial_staleness(
     assert not await told(domain="global")
 
 
-async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(
-    three: Tree,
-) -> None:
+async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(three: Tree) -> None:
     top, region = three["global"], three["region"]
     await region.stop()
     await three["zone"].stop()
@@ -176,9 +164,7 @@ async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(
     assert datetime.fromisoformat(as_of).timestamp() <= cut_s
 
 
-async def test_local_records_stay_current_in_a_partition_but_inherited_policies_do_not(
-    three: Tree,
-) -> None:
+async def test_local_records_stay_current_in_a_partition_but_inherited_policies_do_not(three: Tree) -> None:
     zone = three["zone"]
     await three["region"].stop()
     await until(lambda: zone.links.parent is None, "the end of the link")
@@ -194,15 +180,11 @@ async def test_local_records_stay_current_in_a_partition_but_inherited_policies_
         assert info.reason == "NOT_CURRENT"
 
 
-async def test_read_mode_does_not_affect_writes(
-    above: tuple[Controller, Tree],
-) -> None:
+async def test_read_mode_does_not_affect_writes(above: tuple[Controller, Tree]) -> None:
     top, tree = above
     await tree["zone"].stop()
     await until(lambda: "zone-control" not in top.links.children, "the end of the link")
-    request = policy_pb2.CreatePolicyRequest(
-        domain="zone", policy_id="p2", spec=policy_pb2.PolicySpec(version="v1")
-    )
+    request = policy_pb2.CreatePolicyRequest(domain="zone", policy_id="p2", spec=policy_pb2.PolicySpec(version="v1"))
     made = await top.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=CURRENT)
     assert made.receipt.unconfirmed
 

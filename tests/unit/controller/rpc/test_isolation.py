@@ -67,8 +67,7 @@ async def foreign_item(top: Controller) -> str:
     await set_health(top, node_pb2.RUNTIME_HEALTH_FAILED)
     queue = top.host.get(AttentionFeed).queue
     item = await until(
-        lambda: next((each for each in queue.items() if each.subject == "nodes/foreign"), None),
-        "the item",
+        lambda: next((each for each in queue.items() if each.subject == "nodes/foreign"), None), "the item"
     )
     assert item is not None
     return f"attention/{item.id}"
@@ -137,20 +136,11 @@ async def refused(top: Controller, method: MethodDescriptor, request: Any) -> st
     return "allowed"
 
 
-async def test_forbidden_and_nonexistent_resources_return_the_same_error(
-    top: Controller,
-) -> None:
-    command = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["foreign"]}, action={"restart": {}}
-    )
+async def test_forbidden_and_nonexistent_resources_return_the_same_error(top: Controller) -> None:
+    command = command_pb2.IssueCommandRequest(targets={"nodes": ["foreign"]}, action={"restart": {}})
     below = domain_pb2.CreateDomainRequest(domain_id="below", spec={"parent": OURS})
     await top.stub.CreateDomain(below, **ALICE)
-    spec = {
-        "kind": "ARTIFACT_KIND_FILES",
-        "component": "c",
-        "version": "1",
-        "digest": f"sha256:{0:064}",
-    }
+    spec = {"kind": "ARTIFACT_KIND_FILES", "component": "c", "version": "1", "digest": f"sha256:{0:064}"}
     artifact = artifact_pb2.CreateArtifactRequest(domain=OURS, artifact_id="a", spec=spec)
     await top.stub.CreateArtifact(artifact, **ALICE)
     pairs = {
@@ -178,9 +168,7 @@ async def test_forbidden_and_nonexistent_resources_return_the_same_error(
 
 
 async def test_rejection_is_audited_in_the_domain_that_it_hides(top: Controller) -> None:
-    _, info, text = await refusal(
-        top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE)
-    )
+    _, info, text = await refusal(top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
     assert THEIRS not in f"{info} {text}"
     request = audit_pb2.ListAuditEntriesRequest(domain=THEIRS, principal="user:alice")
     (entry,) = (await top.stub.ListAuditEntries(request, **ADMIN)).entries
@@ -188,15 +176,11 @@ async def test_rejection_is_audited_in_the_domain_that_it_hides(top: Controller)
 
 
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
-async def test_page_token_cannot_expose_events_of_another_node(
-    top: Controller, domain: str
-) -> None:
+async def test_page_token_cannot_expose_events_of_another_node(top: Controller, domain: str) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
     await record(top, other, node_pb2.DesiredState(components=app("secret")))
     request = node_pb2.ListEventsRequest(node="own", domain=OURS, aspects=[DESIRED_STATE])
-    request.page_token = encode_token(
-        query_digest(request), f"{wall_clock_ms()} {other.subject} 0 0 0"
-    )
+    request.page_token = encode_token(query_digest(request), f"{wall_clock_ms()} {other.subject} 0 0 0")
     assert not (await top.stub.ListEvents(request, **ALICE)).events
 
 
@@ -205,9 +189,7 @@ async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: 
     updated = {"name": "secret", "updates": [{"state": "UPDATE_STATE_SUCCEEDED"}]}
     await record(top, key, node_pb2.ActualState(components=[updated]))
     everything, named = node_pb2.ListEventsRequest(), node_pb2.ListEventsRequest(node="foreign")
-    assert {each.node for each in (await top.stub.ListEvents(everything, **ALICE)).events} == {
-        "own"
-    }
+    assert {each.node for each in (await top.stub.ListEvents(everything, **ALICE)).events} == {"own"}
     assert (await refusal(top.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
 
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
@@ -277,18 +259,14 @@ async def test_resumed_conflict_watch_leaks_no_hidden_conflict(tmp_path: Path) -
 
 
 async def test_command_list_leaks_no_delivery_to_a_hidden_node(top: Controller) -> None:
-    both = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["own", "foreign"]}, action={"restart": {}}
-    )
+    both = command_pb2.IssueCommandRequest(targets={"nodes": ["own", "foreign"]}, action={"restart": {}})
     await top.stub.IssueCommand(both, **ADMIN)
     for node, count in (("own", 1), ("foreign", 0)):
         request = command_pb2.ListCommandsRequest(domain=OURS, node=node)
         assert len((await top.stub.ListCommands(request, **ALICE)).commands) == count
 
 
-async def test_zone_controller_hides_upstream_nodes_from_its_users(
-    tmp_path: Path,
-) -> None:
+async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add(OURS, "global")
         await start_enforcing(tree)
@@ -310,9 +288,7 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(
         assert "nodes/own" in shown
         assert "foreign" not in shown
         grouped = graph_pb2.GetGroupedGraphRequest(domain=OURS, include_subtree=True)
-        await until(
-            lambda: any(top.replica.state.iter_subjects(OURS, "bindings")), "the role above"
-        )
+        await until(lambda: any(top.replica.state.iter_subjects(OURS, "bindings")), "the role above")
         for asked in (zone, top):
             assert "MEDIA" in str(await asked.stub.GetGroupedGraph(grouped, **ADMIN))
             shown = str(await asked.stub.GetGroupedGraph(grouped, **ALICE))
@@ -323,6 +299,4 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(
         code, _, _ = await refusal(zone.stub.GetImpact(impact, **ALICE))
         assert code is grpc.StatusCode.NOT_FOUND
         count = node_pb2.CountNodesRequest(group_by="domain")
-        assert [each.value for each in (await zone.stub.CountNodes(count, **ALICE)).groups] == [
-            OURS
-        ]
+        assert [each.value for each in (await zone.stub.CountNodes(count, **ALICE)).groups] == [OURS]

@@ -30,11 +30,7 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 @pytest.fixture
 def calls(root: Controller) -> LocalCalls:
     services = Services(root.replica)
-    services.add(
-        policy_pb2.DESCRIPTOR,
-        PolicyMethods(root.replica, AsyncMock(return_value=None), AsyncMock()),
-        to=[],
-    )
+    services.add(policy_pb2.DESCRIPTOR, PolicyMethods(root.replica, AsyncMock(return_value=None), AsyncMock()), to=[])
     return LocalCalls(RejectionAudit(root.replica), root.replica.authorizer, services)
 
 
@@ -44,15 +40,11 @@ def creation(policy: str) -> bytes:
     ).SerializeToString()
 
 
-async def test_forwarded_write_runs_the_same_handler_as_the_original_user(
-    root: Controller, calls: LocalCalls
-) -> None:
+async def test_forwarded_write_runs_the_same_handler_as_the_original_user(root: Controller, calls: LocalCalls) -> None:
     data = await calls.execute(f"{METHOD}/CreatePolicy", creation("p"), CALLER)
     response = policy_pb2.CreatePolicyResponse.FromString(data)
     assert response.policy.id == "p"
-    [record] = [
-        r for item in root.replica.state.audits if (r := item.write.body()).resource.endswith("/p")
-    ]
+    [record] = [r for item in root.replica.state.audits if (r := item.write.body()).resource.endswith("/p")]
     assert (record.principal, record.source) == ("user:alice", "controller:region-control")
 
 
@@ -80,9 +72,7 @@ async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decide
 ) -> None:
     await calls.execute(f"{METHOD}/CreatePolicy", creation("p"), CALLER)
     request = policy_pb2.UpdatePolicyRequest(
-        policy=policy_pb2.Policy(
-            name="domains/global/policies/p", etag="old", spec=policy_pb2.PolicySpec(version="v2")
-        )
+        policy=policy_pb2.Policy(name="domains/global/policies/p", etag="old", spec=policy_pb2.PolicySpec(version="v2"))
     )
     with pytest.raises(EtagMismatch):
         await calls.execute(f"{METHOD}/UpdatePolicy", request.SerializeToString(), CALLER)

@@ -31,14 +31,7 @@ def test_only_reads_of_local_data_have_neither_a_domain_nor_inputs() -> None:
         and methods.METHODS[name].scope in (ScopeRule.ANYWHERE, ScopeRule.OWN)
         and not methods.READ_INPUTS[name].ListFields()
     }
-    about_this_controller = {
-        "DiffState",
-        "GetSite",
-        "GetStatus",
-        "ListFeeds",
-        "ListPeers",
-        "ListReplicas",
-    }
+    about_this_controller = {"DiffState", "GetSite", "GetStatus", "ListFeeds", "ListPeers", "ListReplicas"}
     by_digest = {
         "DownloadBlob",
         "DownloadPayload",

@@ -4,13 +4,7 @@ import base64
 
 import pytest
 
-from controller.rpc.paging import (
-    MAX_PAGE_BYTES,
-    MAX_PAGE_SIZE,
-    MAX_TOKEN_BYTES,
-    paginate,
-    parse_page,
-)
+from controller.rpc.paging import MAX_PAGE_BYTES, MAX_PAGE_SIZE, MAX_TOKEN_BYTES, paginate, parse_page
 from federation.errors import InvalidWrite
 from souverix.v1 import node_pb2, policy_pb2
 

@@ -51,9 +51,7 @@ def test_every_public_symbol_is_described() -> None:
     assert [symbol for symbol, file in symbols.items() if describe(symbol) != file] == []
 
 
-@pytest.mark.parametrize(
-    "symbol", ["grpc.health.v1.Health.Check", "google.protobuf.Timestamp.nanos"]
-)
+@pytest.mark.parametrize("symbol", ["grpc.health.v1.Health.Check", "google.protobuf.Timestamp.nanos"])
 def test_members_of_third_party_types_are_described(symbol: str) -> None:
     assert describe(symbol)
 

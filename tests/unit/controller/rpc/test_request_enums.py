@@ -46,9 +46,7 @@ def test_output_only_fields_may_contain_values_from_newer_controllers() -> None:
     check_enums(node_pb2.UpdateNodeRequest(node=node))
 
 
-async def test_unknown_values_are_never_stored_and_fail_only_their_batch_item(
-    root: Controller,
-) -> None:
+async def test_unknown_values_are_never_stored_and_fail_only_their_batch_item(root: Controller) -> None:
     items = [node_pb2.CreateNodeRequest(node_id="n1", spec=ODD_NODE), node_pb2.CreateNodeRequest()]
     code, info, _ = await refusal(root.stub.CreateNode(items[0]))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")

@@ -34,36 +34,19 @@ OTHERS: list[tuple[str, Any]] = [
     ("fleet", node_pb2.CreateNodeRequest(node_id="n1", spec=node_pb2.NodeSpec(display_name="x"))),
     (
         "fleet",
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name="nodes/n1", spec=node_pb2.NodeSpec(display_name="x"))
-        ),
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=node_pb2.NodeSpec(display_name="x"))),
     ),
-    (
-        "fleet",
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=DESIRED)),
-    ),
+    ("fleet", node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=DESIRED))),
     ("fleet", node_pb2.DeleteNodeRequest(name="nodes/n1")),
     ("fleet", domain_pb2.CreateDomainRequest(domain_id="region-a", spec=DOMAIN)),
     (
         "fleet",
         domain_pb2.UpdateDomainRequest(
-            domain=domain_pb2.Domain(
-                name="domains/global", spec=domain_pb2.DomainSpec(display_name="x")
-            )
+            domain=domain_pb2.Domain(name="domains/global", spec=domain_pb2.DomainSpec(display_name="x"))
         ),
     ),
-    (
-        "fleet",
-        node_pb2.TransitionNodeRequest(
-            name="nodes/n1", transition=lifecycle_pb2.LIFECYCLE_TRANSITION_ENROLL
-        ),
-    ),
-    (
-        "policies",
-        policy_pb2.CreatePolicyRequest(
-            domain="global", policy_id="p2", spec=policy_pb2.PolicySpec()
-        ),
-    ),
+    ("fleet", node_pb2.TransitionNodeRequest(name="nodes/n1", transition=lifecycle_pb2.LIFECYCLE_TRANSITION_ENROLL)),
+    ("policies", policy_pb2.CreatePolicyRequest(domain="global", policy_id="p2", spec=policy_pb2.PolicySpec())),
     (
         "policies",
         policy_pb2.UpdatePolicyRequest(
@@ -71,20 +54,9 @@ OTHERS: list[tuple[str, Any]] = [
         ),
     ),
     ("policies", policy_pb2.DeletePolicyRequest(name=POLICY)),
-    (
-        "graph",
-        graph_pb2.CreateRelationshipRequest(domain="global", relationship_id="r1", spec=EDGE),
-    ),
-    (
-        "access",
-        access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b1", spec=READER),
-    ),
-    (
-        "supply",
-        artifact_pb2.UpdateSupplyPolicyRequest(
-            policy={"name": "domains/global/supply-policy", "spec": {}}
-        ),
-    ),
+    ("graph", graph_pb2.CreateRelationshipRequest(domain="global", relationship_id="r1", spec=EDGE)),
+    ("access", access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b1", spec=READER)),
+    ("supply", artifact_pb2.UpdateSupplyPolicyRequest(policy={"name": "domains/global/supply-policy", "spec": {}})),
     (
         "attestation",
         attestation_pb2.UpdateAttestationPolicyRequest(
@@ -112,31 +84,21 @@ async def used(root: Controller) -> Controller:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", request_id=USED))
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
     await root.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(
-            domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(version="v1")
-        )
+        policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(version="v1"))
     )
     return root
 
 
-@pytest.mark.parametrize(
-    ("service", "request_"), OTHERS, ids=[method_of(request) for _, request in OTHERS]
-)
-async def test_reused_id_never_silently_drops_a_write(
-    used: Controller, service: str, request_: Any
-) -> None:
+@pytest.mark.parametrize(("service", "request_"), OTHERS, ids=[method_of(request) for _, request in OTHERS])
+async def test_reused_id_never_silently_drops_a_write(used: Controller, service: str, request_: Any) -> None:
     code, info, message = await refusal(write(used, service, request_, USED))
 
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
     assert "nothing was changed" in message
 
 
-@pytest.mark.parametrize(
-    ("service", "request_"), OTHERS[1:], ids=[method_of(request) for _, request in OTHERS[1:]]
-)
-async def test_identical_request_is_written_once(
-    used: Controller, service: str, request_: Any
-) -> None:
+@pytest.mark.parametrize(("service", "request_"), OTHERS[1:], ids=[method_of(request) for _, request in OTHERS[1:]])
+async def test_identical_request_is_written_once(used: Controller, service: str, request_: Any) -> None:
     first = await write(used, service, request_, "job-2")
     again = await write(used, service, request_, "job-2")
 
@@ -147,15 +109,11 @@ async def test_identical_request_is_written_once(
 
 async def test_each_item_of_a_batch_has_its_own_id(used: Controller) -> None:
     def batch(*items: node_pb2.UpdateNodeRequest) -> Any:
-        return used.stub.BatchUpdateNodes(
-            node_pb2.BatchUpdateNodesRequest(items=items, request_id="job-3")
-        )
+        return used.stub.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=items, request_id="job-3"))
 
     def item(node: str, version: str) -> node_pb2.UpdateNodeRequest:
         desired = node_pb2.DesiredState(components=app(version))
-        return node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name=f"nodes/{node}", desired_state=desired)
-        )
+        return node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/{node}", desired_state=desired))
 
     await batch(item("n1", "2"))
     same, other = (await batch(item("n1", "2"), item("n2", "2"))).results

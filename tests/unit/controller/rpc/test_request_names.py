@@ -8,17 +8,13 @@ from tests.unit.controller.harness import Controller
 
 
 async def test_domain_is_found_by_name_or_id(root: Controller) -> None:
-    created = await root.stub.CreateNode(
-        node_pb2.CreateNodeRequest(domain="domains/global", node_id="n1")
-    )
+    created = await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="domains/global", node_id="n1"))
     assert created.node.domain == "global"
     for domain in ("global", "domains/global"):
         listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(domain=domain))
         assert [node.id for node in listed.nodes] == ["n1"]
     spec = domain_pb2.DomainSpec(kind=domain_pb2.DOMAIN_KIND_REGION, parent="domains/global")
-    below = await root.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec)
-    )
+    below = await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec))
     assert below.domain.spec.parent == "global"
 
 

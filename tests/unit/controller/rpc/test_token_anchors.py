@@ -23,9 +23,7 @@ async def resume(controller: Controller, token: str) -> tuple[list[str], str]:
     return nodes, reply.resume_token
 
 
-async def test_a_token_works_at_a_lagging_standby_and_at_the_next_leader(
-    tmp_path: Path,
-) -> None:
+async def test_a_token_works_at_a_lagging_standby_and_at_the_next_leader(tmp_path: Path) -> None:
     directory = Directory(tmp_path)
     async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
         await leader.create_node("n1")

@@ -13,13 +13,7 @@ from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
 from controller.rpc import missed_writes, watches
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.watch_backlog import Backlog, ItemGroup, Position
-from controller.rpc.watches import (
-    BOOKMARK_INTERVAL_S,
-    ITEMS_PER_SLICE,
-    Watch,
-    WatchEvent,
-    fully_applied_offset,
-)
+from controller.rpc.watches import BOOKMARK_INTERVAL_S, ITEMS_PER_SLICE, Watch, WatchEvent, fully_applied_offset
 from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
@@ -55,9 +49,7 @@ class Specs:
 
 def put(controller: MemoryController, changes: Changes, node: str, region: str) -> None:
     spec = node_pb2.NodeSpec(region=region)
-    controller.submit(
-        lambda p: p.write("global", f"nodes/{node}", NODE_SPEC, spec, principal="user:a")
-    )
+    controller.submit(lambda p: p.write("global", f"nodes/{node}", NODE_SPEC, spec, principal="user:a"))
     assert controller.last_applied is not None
     changes.publish(controller.last_applied)
 
@@ -74,9 +66,7 @@ def watch(controller: MemoryController, changes: Changes, log: bytes = LOG) -> W
     return Watch(mock_replica(controller, changes, log), Specs(controller), REQUEST)
 
 
-async def collect(
-    watched: Watch[str], token: str = "", age_s: float = 0.0
-) -> list[WatchEvent[str]]:
+async def collect(watched: Watch[str], token: str = "", age_s: float = 0.0) -> list[WatchEvent[str]]:
     return [step async for step in watched.events(token, age_s)]
 
 
@@ -103,11 +93,7 @@ async def test_commit_during_the_initial_state_is_not_missed() -> None:
     await steps.aclose()
 
     assert first.resource == "north"
-    assert [(s.item, s.resource) for s in rest] == [
-        ("nodes/b", "north"),
-        ("", None),
-        ("nodes/a", "south"),
-    ]
+    assert [(s.item, s.resource) for s in rest] == [("nodes/b", "north"), ("", None), ("nodes/a", "south")]
 
 
 async def test_item_that_several_queued_commits_changed_is_sent_once() -> None:
@@ -176,8 +162,7 @@ async def test_slow_watcher_gets_only_the_latest_state() -> None:
 
 
 async def test_bookmarks_of_a_watch_that_stays_behind_follow_its_oldest_unsent_change(
-    clock: Clock,
-    monkeypatch: pytest.MonkeyPatch,
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watches, "ITEMS_PER_SLICE", 1)
     root, changes = root_controller(), Changes()
@@ -255,9 +240,7 @@ def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")
-    zone.submit(
-        lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a")
-    )
+    zone.submit(lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"))
 
     root.receive(zone.name, zone.commits[-1].runs[0])
     waits_at = root.commits[-1].offset

@@ -89,11 +89,7 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
         binding(Role.VIEWER, OPERATOR.principal),
     ),
     "policy": ("policies/p", policy_pb2.PolicySpec(version="1"), policy_pb2.PolicySpec()),
-    "domain_spec": (
-        DOMAIN,
-        domain_pb2.DomainSpec(parent=ROOT, display_name="a"),
-        domain_pb2.DomainSpec(parent=ROOT),
-    ),
+    "domain_spec": (DOMAIN, domain_pb2.DomainSpec(parent=ROOT, display_name="a"), domain_pb2.DomainSpec(parent=ROOT)),
     "supply_policy": (
         DOMAIN,
         artifact_pb2.SupplyPolicySpec(),
@@ -119,21 +115,13 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
         endorsement_pb2.TpmManufacturerSpec(certificates="one"),
         endorsement_pb2.TpmManufacturerSpec(certificates="other"),
     ),
-    "job": (
-        "jobs/j",
-        job_pb2.JobSpec(action={"restart": {}}),
-        job_pb2.JobSpec(action={"ping": {}}),
-    ),
+    "job": ("jobs/j", job_pb2.JobSpec(action={"restart": {}}), job_pb2.JobSpec(action={"ping": {}})),
     "artifact": (
         "artifacts/a",
         artifact_pb2.ArtifactSpec(version="1", measurements={}),
         artifact_pb2.ArtifactSpec(version="1"),
     ),
-    "lifecycle": (
-        NODE,
-        stage(LifecycleStage.ACTIVE),
-        stage(LifecycleStage.QUARANTINED, requires_attestation=True),
-    ),
+    "lifecycle": (NODE, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.QUARANTINED, requires_attestation=True)),
 }
 
 
@@ -149,9 +137,7 @@ async def test_operator_cannot_restore_admin_only_records(zone: CutOffZone, aspe
     assert len(zone.here.state.siblings(key)) == 1
 
 
-async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
-    zone: CutOffZone,
-) -> None:
+async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone: CutOffZone) -> None:
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     await zone.top.receive_from(zone.here)
@@ -160,9 +146,7 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
         await zone.top.api.restore_conflict_value(request, OPERATOR)
 
 
-async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(
-    zone: CutOffZone,
-) -> None:
+async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone: CutOffZone) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
     await zone.declare(key, binding(Role.DOMAIN_ADMIN, OPERATOR.principal))
     request = await zone.lose(Key(*key[:2], EXISTENCE), EXISTS, GONE)
@@ -182,18 +166,14 @@ async def test_fleet_admin_binding_cannot_be_restored_outside_the_root(zone: Cut
 
 async def test_operator_cannot_undo_a_decommissioning(zone: CutOffZone) -> None:
     key = Key(ZONE, NODE, LIFECYCLE)
-    request = await zone.lose(
-        key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY)
-    )
+    request = await zone.lose(key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY))
     with pytest.raises(AccessDenied, match="reverting a decommissioning"):
         await restore(zone, request, OPERATOR)
     request.controller = zone.here.name
     await restore(zone, request, OPERATOR)
 
 
-async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(
-    zone: CutOffZone,
-) -> None:
+async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(zone: CutOffZone) -> None:
     request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
     with pytest.raises(AccessDenied, match="in domain global"):
         await restore(zone, request, ADMIN)
@@ -204,9 +184,7 @@ async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(
 async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     key = Key(ZONE, "relationships/e", RELATIONSHIP)
     outside = graph_pb2.RelationshipSpec(from_node="n1", to_domain=ROOT)
-    request = await zone.lose(
-        key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE)
-    )
+    request = await zone.lose(key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE))
     with pytest.raises(InvalidWrite, match="does not contain both endpoints"):
         await restore(zone, request, READER)
 
@@ -215,12 +193,7 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     ("subject", "aspect", "loser", "winner"),
     [
         (NODE, DESIRED_STATE, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState()),
-        (
-            "policies/p",
-            POLICY,
-            policy_pb2.PolicySpec(components=app("6")),
-            policy_pb2.PolicySpec(),
-        ),
+        ("policies/p", POLICY, policy_pb2.PolicySpec(components=app("6")), policy_pb2.PolicySpec()),
     ],
     ids=["node", "policy"],
 )
@@ -242,13 +215,9 @@ async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: 
 
 
 @pytest.mark.parametrize("target", [ROOT, "zone-b"])
-async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(
-    zone: CutOffZone, target: str
-) -> None:
+async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone: CutOffZone, target: str) -> None:
     key = Key(ZONE, NODE, DESIRED_STATE)
-    request = await zone.lose(
-        key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState()
-    )
+    request = await zone.lose(key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState())
     await zone.top.receive_from(zone.here)
     await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
     await zone.here.receive_from(zone.top)
@@ -256,17 +225,13 @@ async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(
         await restore(zone, request, ADMIN)
 
 
-async def test_restoring_a_binding_offline_requires_policy_autonomy(
-    zone: CutOffZone,
-) -> None:
+async def test_restoring_a_binding_offline_requires_policy_autonomy(zone: CutOffZone) -> None:
     record = copy.copy(zone.top.state.authority.records[ZONE])
     record.autonomy.can_modify_policies = False
     await zone.declare(Key(ZONE, f"domains/{ZONE}", AUTHORITY), record)
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
-    taken = domain_pb2.TransferAuthorityRequest(
-        domain=ZONE, to_controller=zone.top.name, force=True, reason="drill"
-    )
+    taken = domain_pb2.TransferAuthorityRequest(domain=ZONE, to_controller=zone.top.name, force=True, reason="drill")
     await zone.top.api.transfer_authority(taken, FLEET_ADMIN)
     await zone.here.receive_from(zone.top)
     with pytest.raises(AuthorityError, match="can_modify_policies"):

@@ -7,12 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from controller.scheduling.tasks import (
-    CANCEL_AGAIN_S,
-    cancel_and_wait,
-    open_in_thread,
-    run_uninterrupted,
-)
+from controller.scheduling.tasks import CANCEL_AGAIN_S, cancel_and_wait, open_in_thread, run_uninterrupted
 from tests.clock import Clock
 
 

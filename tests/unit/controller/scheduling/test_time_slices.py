@@ -87,9 +87,7 @@ async def test_work_yields_only_while_the_loop_is_busy(loop: Loop) -> None:
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])
 
 
-async def test_work_yields_to_a_series_of_short_calls(
-    loop: Loop,
-) -> None:
+async def test_work_yields_to_a_series_of_short_calls(loop: Loop) -> None:
     calls = RpcCounter()
     pace = TimeSlicer(calls)
     calls.count += 1
@@ -102,12 +100,8 @@ async def test_work_yields_to_a_series_of_short_calls(
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])
 
 
-@pytest.mark.parametrize(
-    ("blocked_s", "turn_s"), [(0, MIN_TURN_S), (0.03, MIN_TURN_S + 0.03), (2, MAX_TURN_S)]
-)
-async def test_backlog_gets_as_much_time_as_other_work_took(
-    loop: Loop, blocked_s: float, turn_s: float
-) -> None:
+@pytest.mark.parametrize(("blocked_s", "turn_s"), [(0, MIN_TURN_S), (0.03, MIN_TURN_S + 0.03), (2, MAX_TURN_S)])
+async def test_backlog_gets_as_much_time_as_other_work_took(loop: Loop, blocked_s: float, turn_s: float) -> None:
     loop.on_sleep = lambda _: loop.block(blocked_s)
     slicer = BacklogSlicer()
     for _ in range(10_000):
@@ -115,9 +109,7 @@ async def test_backlog_gets_as_much_time_as_other_work_took(
     assert 1 / len(loop.pauses) == pytest.approx(turn_s, rel=0.06)
 
 
-@pytest.mark.parametrize(
-    ("has_backlog", "rpc_count", "held_s"), [(True, 1, ACCEPT_S), (True, 0, 0), (False, 1, 0)]
-)
+@pytest.mark.parametrize(("has_backlog", "rpc_count", "held_s"), [(True, 1, ACCEPT_S), (True, 0, 0), (False, 1, 0)])
 async def test_bulk_work_waits_only_for_a_new_rpc_during_a_backlog(
     loop: Loop, has_backlog: bool, rpc_count: int, held_s: float
 ) -> None:

@@ -76,9 +76,7 @@ def test_key_added_repeatedly_is_processed_once(queue: WorkQueue[str]) -> None:
     assert queue.is_idle
 
 
-def test_delayed_key_is_processed_when_due_or_when_added_again(
-    queue: WorkQueue[str], still_clock: Clock
-) -> None:
+def test_delayed_key_is_processed_when_due_or_when_added_again(queue: WorkQueue[str], still_clock: Clock) -> None:
     queue.add("later", 10.0)
     queue.add("touched", 10.0)
     queue.add("touched")
@@ -89,9 +87,7 @@ def test_delayed_key_is_processed_when_due_or_when_added_again(
     assert taken(queue) == ["later"]
 
 
-def test_scan_keys_have_lowest_priority_and_a_scan_requested_mid_scan_reruns(
-    queue: WorkQueue[str],
-) -> None:
+def test_scan_keys_have_lowest_priority_and_a_scan_requested_mid_scan_reruns(queue: WorkQueue[str]) -> None:
     def scan() -> Iterator[str | None]:
         yield "first"
         yield None
@@ -120,9 +116,7 @@ def test_a_slice_of_work_is_bounded(queue: WorkQueue[str], still_clock: Clock) -
     assert queue.has_due
 
 
-def test_failure_is_retried_with_capped_backoff(
-    queue: WorkQueue[str], still_clock: Clock, errors: Counted
-) -> None:
+def test_failure_is_retried_with_capped_backoff(queue: WorkQueue[str], still_clock: Clock, errors: Counted) -> None:
     pauses = []
     for _ in range(1100):
         fail(queue, "a", "full")
@@ -140,9 +134,7 @@ def test_failure_is_retried_with_capped_backoff(
     assert queue.has_due
 
 
-def test_persistent_error_is_reported_once(
-    queue: WorkQueue[str], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_persistent_error_is_reported_once(queue: WorkQueue[str], caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(3):
         for key in ("a", "b"):
             fail(queue, key, "disk is full")
@@ -154,9 +146,7 @@ def test_persistent_error_is_reported_once(
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
-def test_failed_scan_stops_without_affecting_other_keys(
-    queue: WorkQueue[str], errors: Counted
-) -> None:
+def test_failed_scan_stops_without_affecting_other_keys(queue: WorkQueue[str], errors: Counted) -> None:
     def broken() -> Iterator[str]:
         yield "a"
         raise LookupError("gone")
@@ -193,12 +183,9 @@ KEYS = "abcdef"
 
 
 @given(
-    load=st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), min_size=1),
-    fails=st.sets(st.sampled_from(KEYS)),
+    load=st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), min_size=1), fails=st.sets(st.sampled_from(KEYS))
 )
-def test_overloaded_queue_serves_every_key_within_a_bounded_time(
-    load: list[tuple[str, int]], fails: set[str]
-) -> None:
+def test_overloaded_queue_serves_every_key_within_a_bounded_time(load: list[tuple[str, int]], fails: set[str]) -> None:
     """Every second, the whole load and a scan are added again, but only one key is processed."""
     queue: WorkQueue[str] = WorkQueue("test", lambda *_: None)
     scanned_keys, clock = ["x", "y", "z"], Clock()

@@ -24,9 +24,7 @@ async def observe(place: Controller, node: str, *chunks: bytes, stored: bool = T
             await store_of(place).put(sha256_digest(data), data, place.domain)
     inventory = observation_pb2.Inventory(blobs=[value])
     await place.replica.journal().submit(
-        lambda p: p.write(
-            place.domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}"
-        )
+        lambda p: p.write(place.domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}")
     )
     origin = Origin(place.name, place.replica.incarnation)
     return StreamId(place.domain, origin, Lane.TELEMETRY)

@@ -36,22 +36,14 @@ async def test_child_usage_survives_a_restart(tree: Tree) -> None:
     top.links.budgets.for_child("zone-control").charge(DataCategory.REPORTS, 700, 0)
     await top.stop()
     await top.start()
-    assert used(top.links.budgets, "zone-control") == {
-        DataCategory.REPORTS: 700,
-        DataCategory.RECORDS: 0,
-    }
+    assert used(top.links.budgets, "zone-control") == {DataCategory.REPORTS: 700, DataCategory.RECORDS: 0}
 
 
-@pytest.mark.parametrize(
-    "content", ["", "{}", "[]", '{"time_ms": 1, "children": {"c": [[9, 0, 1]]}}']
-)
+@pytest.mark.parametrize("content", ["", "{}", "[]", '{"time_ms": 1, "children": {"c": [[9, 0, 1]]}}'])
 async def test_corrupt_file_resets_usage(tree: Tree, content: str) -> None:
     tree.add("global")
     top = tree["global"]
     await top.start()
     await limit(top, 1000)
     (top.config.controller.data_dir / FILE_NAME).write_text(content)
-    assert used(ChildBudgets(top.replica), "c") == {
-        DataCategory.REPORTS: 0,
-        DataCategory.RECORDS: 0,
-    }
+    assert used(ChildBudgets(top.replica), "c") == {DataCategory.REPORTS: 0, DataCategory.RECORDS: 0}

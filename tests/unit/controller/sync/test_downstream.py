@@ -10,14 +10,7 @@ import pytest
 from controller.config.sections import DomainDownstreamSection, DownstreamSection
 from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
-from souverix.v1 import (
-    artifact_pb2,
-    command_pb2,
-    controller_pb2,
-    graph_pb2,
-    lifecycle_pb2,
-    node_pb2,
-)
+from souverix.v1 import artifact_pb2, command_pb2, controller_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.components import app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
@@ -53,9 +46,7 @@ async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: Tree) ->
 
 
 @pytest.mark.parametrize("cause", ["command", "sync-now", "forwarded write"])
-async def test_command_forwarded_write_or_sync_now_flushes_the_batch(
-    tree: Tree, cause: str
-) -> None:
+async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: Tree, cause: str) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     await child_of(top)
@@ -75,10 +66,7 @@ async def test_command_forwarded_write_or_sync_now_flushes_the_batch(
 @pytest.mark.parametrize(
     ("key", "body"),
     [
-        (
-            Key("zone", "nodes/n1", LIFECYCLE),
-            lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_QUARANTINED"),
-        ),
+        (Key("zone", "nodes/n1", LIFECYCLE), lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_QUARANTINED")),
         (Key("global", "artifacts/a", ARTIFACT_VERDICT), artifact_pb2.ArtifactVerdict()),
     ],
     ids=["quarantine", "verdict"],

@@ -24,10 +24,7 @@ CREATE = "/souverix.v1.PolicyService/CreatePolicy"
 
 def creation(domain: str, policy: str, request_id: str = "") -> bytes:
     return policy_pb2.CreatePolicyRequest(
-        domain=domain,
-        policy_id=policy,
-        spec=policy_pb2.PolicySpec(version="v1"),
-        request_id=request_id,
+        domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(version="v1"), request_id=request_id
     ).SerializeToString()
 
 
@@ -41,9 +38,7 @@ async def three(tree: Tree) -> Tree:
     await tree.start()
     for domain in ("region", "zone", "governed"):
         await until(tree[domain].session_up, f"the link of {domain}")
-    await until(
-        lambda: "zone" in tree["global"].replica.state.authority.records, "zone known at the top"
-    )
+    await until(lambda: "zone" in tree["global"].replica.state.authority.records, "zone known at the top")
     return tree
 
 
@@ -116,9 +111,7 @@ async def test_child_can_forward_only_for_its_own_subtree(childless: Tree) -> No
         ("oidc:alice@corp", ["group:noc@corp"] * (MAX_GROUPS + 1)),
     ],
 )
-async def test_invalid_names_are_not_forwarded(
-    childless: Tree, principal: str, groups: list[str]
-) -> None:
+async def test_invalid_names_are_not_forwarded(childless: Tree, principal: str, groups: list[str]) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(
@@ -139,12 +132,9 @@ async def test_invalid_names_are_not_forwarded(
 
 
 @pytest.mark.parametrize(
-    ("issued_by", "good"),
-    [("", True), ("zone", True), ("global", False), ("sibling", False), ("no such", False)],
+    ("issued_by", "good"), [("", True), ("zone", True), ("global", False), ("sibling", False), ("no such", False)]
 )
-async def test_child_cannot_forward_for_users_of_other_domains(
-    childless: Tree, issued_by: str, good: bool
-) -> None:
+async def test_child_cannot_forward_for_users_of_other_domains(childless: Tree, issued_by: str, good: bool) -> None:
     """A zone in hostile hands names the region's admin: not even for a write in the zone."""
     top = childless["global"]
     child = PlayedChild(top, "zone-control", "zone")
@@ -164,9 +154,7 @@ async def test_child_cannot_forward_for_users_of_other_domains(
     status = status_pb2.Status.FromString((await child.receive("forward_reply")).status_details)
     assert ("only for users of zone and its descendants" in status.message) is not good
     refused = [
-        record
-        for item in top.replica.state.audits
-        if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
+        record for item in top.replica.state.audits if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
     ]
     assert bool(refused) is not good
     for record in refused:
@@ -253,9 +241,7 @@ async def test_partition_at_a_later_hop_is_treated_like_one_at_the_next_hop(thre
 
 
 async def test_oversized_request_is_rejected_without_closing_the_link(pair: Tree) -> None:
-    session = await until(
-        lambda: pair["global"].links.children.get("zone-control"), "the child's session"
-    )
+    session = await until(lambda: pair["global"].links.children.get("zone-control"), "the child's session")
     request = policy_pb2.CreatePolicyRequest(
         domain="zone",
         policy_id="large",
@@ -265,14 +251,10 @@ async def test_oversized_request_is_rejected_without_closing_the_link(pair: Tree
         await pair["global"].stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert pair["global"].links.children["zone-control"] is session
-    assert (
-        await pair["global"].create_policy("zone", "small")
-    ).receipt.controller == "zone-control"
+    assert (await pair["global"].create_policy("zone", "small")).receipt.controller == "zone-control"
 
 
-async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a_partition(
-    tmp_path: Path,
-) -> None:
+async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a_partition(tmp_path: Path) -> None:
     async with tree_in(tmp_path / "levels") as tree:
         tree.add("global")
         link = MemoryLink(tree["global"].address)
@@ -308,8 +290,7 @@ async def test_restarted_child_immediately_learns_upstream_durability(tree: Tree
     streams = [s for s in zone.replica.state.streams if s.origin.controller == "zone-control"]
     await until(
         lambda: all(
-            zone.replica.durability.durable_sequence("global", s) == zone.replica.state.received(s)
-            for s in streams
+            zone.replica.durability.durable_sequence("global", s) == zone.replica.state.received(s) for s in streams
         ),
         "what the top holds, known again",
     )

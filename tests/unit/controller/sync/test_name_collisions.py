@@ -66,9 +66,7 @@ async def gateway(place: Controller) -> tuple[str, str]:
     return node.domain, node.spec.display_name
 
 
-async def items(
-    place: Controller, count: int, kind: int = CLASH
-) -> list[attention_pb2.AttentionItem]:
+async def items(place: Controller, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
     """Waits until a controller shows this many items of a kind, and returns them."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
@@ -88,9 +86,7 @@ async def in_sync(place: Controller, mark: str) -> None:
     await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
 
 
-async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(
-    siblings: Tree,
-) -> None:
+async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(siblings: Tree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -177,9 +173,7 @@ async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path
 
 
 @pytest.mark.parametrize("zone_of_b", ["edge", "other"])
-async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
-    siblings: Tree, zone_of_b: str
-) -> None:
+async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(siblings: Tree, zone_of_b: str) -> None:
     """With the same domain, too, both write streams with the same names."""
     first = siblings.add("edge", "a")
     await siblings.start()
@@ -217,11 +211,7 @@ async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
 ) -> None:
     root, b = siblings["global"], siblings["b"]
     await siblings.start()
-    child = {
-        "domain_id": "zone",
-        "controller": "zone-control",
-        "public_key": Ed25519Signer.generate().public_key,
-    }
+    child = {"domain_id": "zone", "controller": "zone-control", "public_key": Ed25519Signer.generate().public_key}
     with pytest.raises(grpc.aio.AioRpcError, match=said):
         await call(b, "RegisterChild", **child | change)
     await in_sync(b, "after")
@@ -245,9 +235,7 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     assert not root.replica.state.keys.list_granted_domains("zone-control")
 
 
-async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(
-    siblings: Tree,
-) -> None:
+async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(siblings: Tree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")
@@ -267,9 +255,7 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
     await items(b, 0)
     with pytest.raises(grpc.aio.AioRpcError, match="a different node with the same ID"):
         await call(root, "MoveNode", name="nodes/gw-1", domain="a")
-    assert any(nodes_in(root.replica.state, "sub")), (
-        "the domain is not empty, and cannot be deleted"
-    )
+    assert any(nodes_in(root.replica.state, "sub")), "the domain is not empty, and cannot be deleted"
 
     await call(a, "DeleteNode", name="nodes/gw-1")
     await items(root, 0)
@@ -277,18 +263,14 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
     assert await gateway(root) == ("b", "of b")
 
 
-async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(
-    siblings: Tree,
-) -> None:
+async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(siblings: Tree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")
     await in_sync(b, "first")
     await create_node(a, "a")
     await until(lambda: find_domains_with_collision(a.replica.state, "nodes/gw-1"), "the clash")
-    await call(
-        root, "TransferAuthority", domain="a", to_controller=root.name, force=True, reason="x"
-    )
+    await call(root, "TransferAuthority", domain="a", to_controller=root.name, force=True, reason="x")
     table = a.replica.state.authority
     await until(lambda: table.is_master_of_record(root.name, "a"), "the transfer")
 

@@ -46,10 +46,7 @@ async def sync(tree: Tree) -> None:
     async for _ in tree["region"].links.sync_now(20):
         pass
     due_ms = began_ms + INTERVAL_S * 1000 - 2
-    await until(
-        lambda: (get_current_freshness(top.replica).next_sync_ms("region") or 0) >= due_ms,
-        "the sync",
-    )
+    await until(lambda: (get_current_freshness(top.replica).next_sync_ms("region") or 0) >= due_ms, "the sync")
 
 
 async def domain_at(place: Controller, domain: str) -> Any:
@@ -70,9 +67,7 @@ async def cut_off_at(place: Controller) -> list[str]:
 
 
 async def issue(place: Controller, **fields: Any) -> Any:
-    request = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["n1"]}, action={"ping": {}}, **fields
-    )
+    request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}}, **fields)
     return (await place.api.issue_command(request, as_caller())).command
 
 
@@ -89,15 +84,11 @@ async def test_every_level_shows_the_region_on_time_even_after_a_parent_restart(
             assert (shown.state, shown.last_error) == (controller_pb2.PEER_STATE_SCHEDULED, "")
         await area.stop()
         await area.start()
-        await until(
-            lambda: area.session_up() and bool(area.links.schedules.next_syncs), "the area's start"
-        )
+        await until(lambda: area.session_up() and bool(area.links.schedules.next_syncs), "the area's start")
         await until(lambda: top.links.link_up(area.name), "the link to the area")
 
 
-async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(
-    tree: Tree,
-) -> None:
+async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(tree: Tree) -> None:
     top, area, region = tree.places.values()
     await region.stop()
     await top.stop()
@@ -117,9 +108,7 @@ async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(
 
 async def test_node_offline_at_the_last_sync_needs_attention_upstream(tree: Tree) -> None:
     top, region = tree["global"], tree["region"]
-    await region.write(
-        Key("region", "nodes/n1", LIFECYCLE), LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
-    )
+    await region.write(Key("region", "nodes/n1", LIFECYCLE), LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
     away = LinkState(mode=ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED, since={"seconds": 1})
     await region.write(Key("region", "nodes/n1", LINK_STATE), away, f"controller:{region.name}")
     await sync(tree)
@@ -130,9 +119,7 @@ async def test_node_offline_at_the_last_sync_needs_attention_upstream(tree: Tree
     assert item.HasField("unreachable_since_time")
 
 
-async def test_default_command_ttl_covers_the_next_sync_and_a_shorter_ttl_warns(
-    tree: Tree,
-) -> None:
+async def test_default_command_ttl_covers_the_next_sync_and_a_shorter_ttl_warns(tree: Tree) -> None:
     top = tree["global"]
     short = await issue(top, ttl={"seconds": 300})
     assert [(wait.node_count, wait.expires_first) for wait in short.waits] == [(1, True)]
@@ -168,18 +155,12 @@ async def test_dry_run_also_warns(tree: Tree) -> None:
     assert [wait.expires_first for wait in command.waits] == [True]
 
 
-@pytest.mark.parametrize(
-    ("next_s", "interval_s"), [(1, -(10**11)), (1, 3 * 10**11), (253_402_300_799, 900)]
-)
-async def test_extreme_child_schedule_does_not_break_commands(
-    tree: Tree, next_s: int, interval_s: int
-) -> None:
+@pytest.mark.parametrize(("next_s", "interval_s"), [(1, -(10**11)), (1, 3 * 10**11), (253_402_300_799, 900)])
+async def test_extreme_child_schedule_does_not_break_commands(tree: Tree, next_s: int, interval_s: int) -> None:
     top, area, region = tree.places.values()
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
     link = facts_pb2.PeerLink(
-        state=facts_pb2.PEER_LINK_STATE_DOWN,
-        next_sync_time={"seconds": next_s},
-        sync_interval={"seconds": interval_s},
+        state=facts_pb2.PEER_LINK_STATE_DOWN, next_sync_time={"seconds": next_s}, sync_interval={"seconds": interval_s}
     )
     await area.write(key, link, f"controller:{area.name}")
     await until(lambda: top.body(*key) == link, "the record")
@@ -198,9 +179,7 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
     link = facts_pb2.PeerLink(
         state=facts_pb2.PEER_LINK_STATE_DOWN,
-        next_sync_time={
-            "seconds": get_current_freshness(top.replica).now_ms // 1000 + hours * 3600
-        },
+        next_sync_time={"seconds": get_current_freshness(top.replica).now_ms // 1000 + hours * 3600},
         sync_interval={"seconds": hours * 3600},
     )
     await area.write(key, link, f"controller:{area.name}")

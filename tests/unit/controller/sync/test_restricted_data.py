@@ -42,9 +42,7 @@ async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:
     """Declares what the zone keeps, and waits until the domain above knows it."""
     await describe(pair["zone"], domain_pb2.DomainSpec(parent="global", restricted_data=[kind]))
     state = pair["global"].replica.state
-    await until(
-        lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above"
-    )
+    await until(lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above")
 
 
 def refusals(place: Controller) -> list[str]:
@@ -96,9 +94,7 @@ async def test_reply_to_a_forwarded_write_omits_restricted_observations(pair: Tr
         reply = await place.stub.UpdateNode(change, timeout=DEADLINE_S, metadata=PRINCIPAL)
         assert reply.node.spec == spec
         assert reply.node.HasField("inventory") == is_shown
-        assert [kept.domain for kept in reply.node.restricted_data] == (
-            [] if is_shown else ["zone"]
-        )
+        assert [kept.domain for kept in reply.node.restricted_data] == ([] if is_shown else ["zone"])
 
 
 @pytest.mark.parametrize(
@@ -120,8 +116,7 @@ async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
     inventory = observation_pb2.Inventory(firmware_version="1.2")
     await zone.write(Key("zone", "nodes/n1", INVENTORY), inventory)
     preview = policy_pb2.PreviewPolicyRequest(
-        name=f"domains/{owner}/policies/p",
-        spec={"components": app("2.0"), "strategy": {"condition": text}},
+        name=f"domains/{owner}/policies/p", spec={"components": app("2.0"), "strategy": {"condition": text}}
     )
     warnings = (await place.stub.PreviewPolicy(preview)).warnings
     assert any("match no nodes in zone" in each for each in warnings) == (not count)

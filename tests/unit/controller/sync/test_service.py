@@ -40,9 +40,7 @@ def test_old_session_does_not_free_a_slot_taken_over_by_a_newer_one() -> None:
     assert not replaying
 
 
-async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(
-    tree: Tree,
-) -> None:
+async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: Tree) -> None:
     top = tree.add("global")
     for number in range(MAX_REPLAYS + 2):
         tree.add(f"z{number}", "global")
@@ -129,9 +127,7 @@ def lasting_tasks() -> int:
     return sum(getattr(each, "__qualname__", "") not in waits for each in coroutines)
 
 
-async def test_two_hundred_interrupted_sessions_leak_nothing(
-    childless: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_two_hundred_interrupted_sessions_leak_nothing(childless: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     top, zone = childless["global"], childless["zone"]
 
     async def cut(number: int) -> None:

@@ -32,9 +32,7 @@ async def test_events_flow_both_ways(pair: Tree) -> None:
     await until(lambda: pair["global"].knows("zone", "from-below"), "the child's policy above")
 
 
-async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(
-    tree: Tree,
-) -> None:
+async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(tree: Tree) -> None:
     top, region = tree.add("global"), tree.add("region", "global")
     tree.add("island", "region")
     await top.start()
@@ -60,10 +58,7 @@ async def test_sessions_resume_by_position_after_disconnects(tree: Tree) -> None
         link.heal()
         await until(lambda n=number: top.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
     held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
-    await until(
-        lambda: all(top.replica.state.received(s) == n for s, n in held.items()),
-        "equal streams",
-    )
+    await until(lambda: all(top.replica.state.received(s) == n for s, n in held.items()), "equal streams")
     # Nothing was taken twice: every event of the child stands in one commit of the parent.
     mine = [s for s in held if s.origin.controller == "zone-control"]
     offset, seen = 0, dict.fromkeys(mine, 0)
@@ -133,11 +128,7 @@ async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: Tree
 
 
 @pytest.mark.parametrize(
-    ("frame", "why"),
-    [
-        ({"ack": sync_pb2.Ack()}, "unexpected frame ack"),
-        ({}, "unexpected frame none"),
-    ],
+    ("frame", "why"), [({"ack": sync_pb2.Ack()}, "unexpected frame ack"), ({}, "unexpected frame none")]
 )
 async def test_unexpected_frame_closes_the_session_with_a_reason(
     childless: Tree, frame: dict[str, object], why: str
@@ -181,9 +172,7 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> No
 
     def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Run:
         seal = event_pb2.Seal(sequence=sequence, chain_hash=chain_hash, key_id="none")
-        return event_pb2.Run(
-            stream=stream_to_message(stream), first_sequence=sequence, events=[b""], seal=seal
-        )
+        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=sequence, events=[b""], seal=seal)
 
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 1, b"forged")]))
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 2, b"what follows")]))
@@ -209,9 +198,7 @@ async def test_events_received_while_the_log_is_full_are_accepted_later_in_the_s
 
 
 @pytest.mark.parametrize(("replica", "goes_on"), [("r1", True), ("r2", False)])
-async def test_link_survives_a_peer_certificate_change(
-    childless: Tree, replica: str, goes_on: bool
-) -> None:
+async def test_link_survives_a_peer_certificate_change(childless: Tree, replica: str, goes_on: bool) -> None:
     links = childless["global"].links
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin(replica="r1")

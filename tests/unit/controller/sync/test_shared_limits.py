@@ -104,13 +104,8 @@ async def test_child_cannot_flood_the_uplink_with_durability_waits(tree: Tree) -
 
 async def test_concurrent_log_reads_are_limited(childless: Tree) -> None:
     replica = childless["global"].replica
-    with (
-        patch.object(RecentCommits, "since", return_value=None),
-        stalled(replica.log, "read") as read,
-    ):
-        reads = [
-            asyncio.create_task(replica.read_commits(0, 1)) for _ in range(3 * MAX_CONCURRENT_READS)
-        ]
+    with patch.object(RecentCommits, "since", return_value=None), stalled(replica.log, "read") as read:
+        reads = [asyncio.create_task(replica.read_commits(0, 1)) for _ in range(3 * MAX_CONCURRENT_READS)]
         await childless["global"].idle()
         assert read.call_count == MAX_CONCURRENT_READS
         for task in reads[:MAX_CONCURRENT_READS]:

@@ -27,9 +27,7 @@ RUN = DomainRun("zone", "global", "policies/app").key_in("zone")
 
 async def issue(controller: Controller, node: str = "zone", **fields: Any) -> Key:
     """Issues a command to a node, which is named after its domain. Returns the command's key."""
-    request = command_pb2.IssueCommandRequest(
-        targets={"nodes": [node]}, action={"ping": {}}, **fields
-    )
+    request = command_pb2.IssueCommandRequest(targets={"nodes": [node]}, action={"ping": {}}, **fields)
     reply = await controller.api.issue_command(request, as_caller())
     return Key(node, reply.command.name, COMMAND)
 
@@ -90,9 +88,7 @@ async def test_link_that_became_idle_delays_nothing(busy: Tree) -> None:
 
 @pytest.mark.parametrize(("source", "target"), [("zone", "global"), ("global", "zone")])
 async def test_revocation_is_not_delayed(busy: Tree, source: str, target: str) -> None:
-    request = revocation_pb2.RevokeCertificateRequest(
-        domain=source, fingerprint="a" * 64, reason="stolen"
-    )
+    request = revocation_pb2.RevokeCertificateRequest(domain=source, fingerprint="a" * 64, reason="stolen")
     reply = await immediately(busy, busy[source].api.revoke_certificate(request, as_caller()))
     key = Key(source, reply.revocation.name.removeprefix(f"domains/{source}/"), REVOCATION)
     assert busy[target].body(*key)

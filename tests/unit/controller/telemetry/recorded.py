@@ -5,23 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from souverix.telemetry.context import new_trace
-from souverix.telemetry.port import (
-    Attributes,
-    Instrument,
-    Metric,
-    Reading,
-    Span,
-    SpanKind,
-    Telemetry,
-)
+from souverix.telemetry.port import Attributes, Instrument, Metric, Reading, Span, SpanKind, Telemetry
 
 
 class RecordedSpan(Span):
     """A recorded span."""
 
-    def __init__(
-        self, name: str, parent: str, links: Sequence[str], attributes: Attributes
-    ) -> None:
+    def __init__(self, name: str, parent: str, links: Sequence[str], attributes: Attributes) -> None:
         trace_id = (parent or new_trace())[3:35]
         super().__init__(f"00-{trace_id}{new_trace()[35:]}")
         self.name = name

@@ -55,10 +55,7 @@ async def test_rpc_records_a_span_in_the_callers_trace_and_a_duration() -> None:
         (METHOD, trace, "NOT_FOUND"),
     ]
     durations = telemetry.values[catalogue.RPC_DURATION.name]
-    assert [attributes for _, *attributes in durations] == [
-        ["grpc", METHOD, "OK"],
-        ["grpc", METHOD, "NOT_FOUND"],
-    ]
+    assert [attributes for _, *attributes in durations] == [["grpc", METHOD, "OK"], ["grpc", METHOD, "NOT_FOUND"]]
 
 
 async def test_stream_records_only_a_duration() -> None:

@@ -19,9 +19,7 @@ TARGET = DeliveryTarget("global", "c1", "n1")
 
 
 def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) -> None:
-    fact = facts_pb2.CommandFact(
-        command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace
-    )
+    fact = facts_pb2.CommandFact(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
     at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, fact, principal="user:a"))
     done = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{state}")
     at.submit(lambda p: p.write(domain, "commands/c1/n1", DELIVERY, done, principal="c:x"))
@@ -41,9 +39,7 @@ def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:
         ("SUCCEEDED", "another-control", []),
     ],
 )
-def test_outcome_is_recorded_once_at_the_issuing_controller(
-    state: str, by: str, told: list[str]
-) -> None:
+def test_outcome_is_recorded_once_at_the_issuing_controller(state: str, by: str, told: list[str]) -> None:
     root, telemetry, trace = root_controller(), RecordingTelemetry(), new_trace()
     deliver(root, "global", state, trace, by)
     tell(root, telemetry)
@@ -70,9 +66,7 @@ def test_no_span_is_created_without_a_trace_or_when_disabled() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
     assert traces.record_send(TARGET, "", 1) == ""
-    traces.record_result(
-        TARGET, nodelink_pb2.CommandResult(command_id="c1", traceparent="nonsense")
-    )
+    traces.record_result(TARGET, nodelink_pb2.CommandResult(command_id="c1", traceparent="nonsense"))
     assert not telemetry.spans
     off = CommandTraces(NOOP_TELEMETRY, root_controller().state, "global-control")
     assert off.record_send(TARGET, trace, 1) == trace

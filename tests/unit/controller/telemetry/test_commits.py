@@ -14,12 +14,7 @@ def test_shared_commit_belongs_to_one_trace_and_links_to_the_others() -> None:
     with CommitTelemetry(telemetry).append(3, 100, ["", first, second]):
         pass
     (span,) = telemetry.spans
-    assert (span.name, span.parent, span.links, span.ended) == (
-        "log.append",
-        first,
-        [second],
-        True,
-    )
+    assert (span.name, span.parent, span.links, span.ended) == ("log.append", first, [second], True)
     assert span.attributes["souverix.commit.requests"] == 3
 
 

@@ -23,9 +23,7 @@ def _thresholds() -> Iterator[None]:
     gc.set_threshold(*before)
 
 
-async def test_collections_are_less_frequent_during_consecutive_large_commits(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_collections_are_less_frequent_during_consecutive_large_commits(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = gc_tuning.GcTuner()
     looks.record_commit(gc_tuning.BULK_COMMIT_BYTES - 1)
     assert gc.get_threshold() == gc_tuning.NORMAL_THRESHOLDS

@@ -26,12 +26,8 @@ from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
         ("ours", "peer", ["warnings"]),
     ],
 )
-def test_only_the_owner_changes_a_crd_and_never_removes_a_field(
-    managers: str, fields: str, outcome: list[str]
-) -> None:
-    entries: list[Object] = [
-        {"manager": name, "fieldsV1": {"f:spec": {"f:versions": {}}}} for name in managers.split()
-    ]
+def test_only_the_owner_changes_a_crd_and_never_removes_a_field(managers: str, fields: str, outcome: list[str]) -> None:
+    entries: list[Object] = [{"manager": name, "fieldsV1": {"f:spec": {"f:versions": {}}}} for name in managers.split()]
     live = with_metadata(trunk_crd("sip.example", "peer", "codec"), managedFields=entries)
     plan = plan_crds([trunk_crd("sip.example", *fields.split())], Snapshot([live], "sbc"), "ours")
     assert [name for name in ("changes", "warnings", "conflicts") if getattr(plan, name)] == outcome
@@ -47,18 +43,14 @@ def test_only_the_owner_changes_a_crd_and_never_removes_a_field(
         ("free text", None),
     ],
 )
-def test_only_the_status_of_the_current_generation_counts(
-    status: object, is_failure: bool | None
-) -> None:
+def test_only_the_status_of_the_current_generation_counts(status: object, is_failure: bool | None) -> None:
     problem = find_problem(with_metadata(trunk("sip.example"), generation=2) | {"status": status})
     assert (problem.is_failure if problem else None) is is_failure
 
 
 def test_ca_bundle_is_drift_only_if_the_chart_has_its_own() -> None:
     def webhook(**client: str) -> Object:
-        return resource(
-            "ValidatingWebhookConfiguration", "sbc", webhooks=[{"clientConfig": client}]
-        )
+        return resource("ValidatingWebhookConfiguration", "sbc", webhooks=[{"clientConfig": client}])
 
     assert not has_drifted(webhook(), webhook(caBundle="injected"))
     assert has_drifted(webhook(caBundle="own"), webhook(caBundle="injected"))

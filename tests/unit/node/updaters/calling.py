@@ -91,20 +91,9 @@ class Updater:
         )
         return done.returncode, done.stdout
 
-    def kill(
-        self,
-        start_process: ProcessStarter,
-        verb: str,
-        target: Target,
-        *,
-        when: Callable[[], bool],
-    ) -> None:
+    def kill(self, start_process: ProcessStarter, verb: str, target: Target, *, when: Callable[[], bool]) -> None:
         """Calls a verb, and kills it with all programs that it started as soon as the condition holds."""
-        process = start_process(
-            verb,
-            ["setsid", *self._enter(), self.program, verb],
-            env=self.variables(target),
-        )
+        process = start_process(verb, ["setsid", *self._enter(), self.program, verb], env=self.variables(target))
         process.wait_until(when, f"{verb} is in the middle")
         os.killpg(process.pid, signal.SIGKILL)
         process.wait_for_exit()
@@ -161,20 +150,7 @@ class Updater:
             yield step
 
 
-PROGRAMS = (
-    "basename",
-    "cat",
-    "cp",
-    "ln",
-    "mkdir",
-    "mv",
-    "readlink",
-    "rm",
-    "sync",
-    "systemctl",
-    "tar",
-    "touch",
-)
+PROGRAMS = ("basename", "cat", "cp", "ln", "mkdir", "mv", "readlink", "rm", "sync", "systemctl", "tar", "touch")
 """The programs before which a verb is cut off."""
 
 

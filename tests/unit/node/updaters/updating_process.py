@@ -41,26 +41,20 @@ class Application:
     @property
     def record(self) -> records.ComponentRecord:
         """What the process has written down."""
-        return (
-            records.read_record(self._shared, records.ComponentRecord) or records.ComponentRecord()
-        )
+        return records.read_record(self._shared, records.ComponentRecord) or records.ComponentRecord()
 
     def after(self, action: Callable[[], object]) -> tuple[UpdateState, str]:
         """Returns how the update ends that follows from an action, and why."""
         before = self.record.history[:1]
         action()
-        self._process.wait_until(
-            lambda: self.record.history[:1] != before, "an update ends", within_s=180
-        )
+        self._process.wait_until(lambda: self.record.history[:1] != before, "an update ends", within_s=180)
         last = self.record.history[0]
         return last.state, last.reason
 
     def bring_to(self, release: Target, **values: object) -> tuple[UpdateState, str]:
         """Declares a release with a configuration."""
         assert release.payload
-        shutil.copy(
-            release.payload, self._shared / PAYLOADS_DIRECTORY / payload_file_name(release.digest)
-        )
+        shutil.copy(release.payload, self._shared / PAYLOADS_DIRECTORY / payload_file_name(release.digest))
         target = records.Target(
             version=release.version,
             payload=release.digest,

@@ -38,9 +38,7 @@ class Host(Node):
         file.write_bytes(content)
         return Target(version=version, payload=digest)
 
-    def update(
-        self, target: Target, end: UpdateState = UpdateState.SUCCEEDED, **changes: Any
-    ) -> Update:
+    def update(self, target: Target, end: UpdateState = UpdateState.SUCCEEDED, **changes: Any) -> Update:
         """Waits for the end of the next update."""
         before = self.record().history
         self.want(replace(target, **changes))
@@ -58,9 +56,7 @@ class Host(Node):
 
     def secret(self, value: str) -> str:
         secrets = NodeSecrets(self.path)
-        text = secret_values.encrypt_secret(
-            value, secrets.load_or_create_key().public_key(), ("port",)
-        )
+        text = secret_values.encrypt_secret(value, secrets.load_or_create_key().public_key(), ("port",))
         secrets.store({secret_values.compute_secret_id(text): (("port",), text)}, list)
         return text
 

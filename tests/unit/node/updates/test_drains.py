@@ -39,9 +39,7 @@ class Service:
 
     def start(self) -> None:
         settings = ComponentSettings(updater="files", before_change="/hook", start_timeout_s=5.0)
-        self.component = Component(
-            "app", settings, self._path, self._path, monotonic_s=lambda: self._now_s
-        )
+        self.component = Component("app", settings, self._path, self._path, monotonic_s=lambda: self._now_s)
 
     def set_target(self, target: Target) -> None:
         write_record(self._path / "components/app", target)
@@ -89,9 +87,7 @@ def test_a_change_ends_with_after_change(service: Service, target: Target, fatal
 
 @pytest.mark.parametrize("fatal_verb", ["", "before-change", "cancel-change"])
 @pytest.mark.parametrize("target", [UPDATE, RESTART])
-def test_a_withdrawal_ends_with_cancel_change(
-    service: Service, target: Target, fatal_verb: str
-) -> None:
+def test_a_withdrawal_ends_with_cancel_change(service: Service, target: Target, fatal_verb: str) -> None:
     service.waiting_verbs, service.fatal_verb = {"before-change"}, fatal_verb
     service.set_target(target)
     service.run()
@@ -103,9 +99,7 @@ def test_a_withdrawal_ends_with_cancel_change(
     assert service.calls.count("cancel-change") == 1 + (fatal_verb == "cancel-change")
 
 
-def test_an_update_that_is_withdrawn_during_the_last_hook_call_does_not_start(
-    service: Service,
-) -> None:
+def test_an_update_that_is_withdrawn_during_the_last_hook_call_does_not_start(service: Service) -> None:
     service.late_target = Target()
     service.set_target(UPDATE)
     assert service.run() == ["before-change", "cancel-change"]

@@ -22,9 +22,7 @@ def listed(directory: Path, *names: str) -> FileList:
     return FileList(str(directory / "list"), str(directory))
 
 
-def test_files_are_read_once_a_day_and_when_they_change(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_files_are_read_once_a_day_and_when_they_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files, now_s, read = listed(tmp_path, "a", "b"), 0.0, list[bytes]()
     sha256_of = file_list._hash_file  # noqa: SLF001
 
@@ -34,11 +32,7 @@ def test_files_are_read_once_a_day_and_when_they_change(
 
     monkeypatch.setattr(file_list, "_hash_file", counting)
     checker = FileChecker(lambda: now_s)
-    assert [checker.find_corruption(files), checker.find_corruption(files), read] == [
-        "",
-        "",
-        [b"a", b"b"],
-    ]
+    assert [checker.find_corruption(files), checker.find_corruption(files), read] == ["", "", [b"a", b"b"]]
     now_s += READ_ALL_INTERVAL_S
     assert [checker.find_corruption(files), read[2:]] == ["", [b"a", b"b"]]
 

@@ -20,9 +20,7 @@ from souverix.node.updates.states import UpdateState
 
 FILE = Path("record.json")
 DIGEST = "sha256:" + "a" * 64
-RELEASE = Release(
-    digest=DIGEST, payloads=(PayloadRef(digest=DIGEST, size_bytes=7),), signatures=("e30=",)
-)
+RELEASE = Release(digest=DIGEST, payloads=(PayloadRef(digest=DIGEST, size_bytes=7),), signatures=("e30=",))
 PLAIN = Target(version="2.0", payload=DIGEST)
 
 
@@ -39,9 +37,7 @@ def test_newer_fields_round_trip() -> None:
 
 
 def test_soak_and_its_terms_round_trip() -> None:
-    target = replace(
-        PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), irreversible_reason="it migrates"
-    )
+    target = replace(PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), irreversible_reason="it migrates")
     soaking = Update(target=target, previous=PLAIN, state=UpdateState.SOAKING, soaked_s=1.5)
     record = replace(_record(target, Measurement()), soaking=soaking, compared_attempt="a")
     assert parse_record(encode_record(record), ComponentRecord, FILE) == record

@@ -30,11 +30,7 @@ def test_statement_outranks_signature_and_invalid_documents_are_ignored() -> Non
     signature, statement = BUILD.signature(DIGEST), BUILD.statement(DIGEST, "2.0", 7)
     bad = (b"", b"\xff", b"[]", b'{"messageSignature": {"signature": "?"}}')
     assert grade_of(ask(target(*bad, signature))) == (VerificationGrade.SIGNATURE, "build", 0)
-    assert grade_of(ask(target(*bad, signature, statement))) == (
-        VerificationGrade.STATEMENT,
-        "build",
-        7,
-    )
+    assert grade_of(ask(target(*bad, signature, statement))) == (VerificationGrade.STATEMENT, "build", 7)
     assert "no release statement" in ask(target(signature), DEMANDING).refusal
 
 
@@ -46,18 +42,9 @@ def test_statement_outranks_signature_and_invalid_documents_are_ignored() -> Non
         (Target(version="2.0", payload=DIGEST), "not signed"),
         (target(), "not signed"),
         (replace(target(BUILD.signature(DIGEST)), version="2\nconfig_file=x"), "non-printable"),
-        (
-            target(STRANGER.signature(DIGEST), STRANGER.statement(DIGEST, "2.0", 1)),
-            "no signature from a signer",
-        ),
-        (
-            target(VENDOR.signature(DIGEST), VENDOR.statement(DIGEST, "2.0", 1)),
-            "no signature from a signer",
-        ),
-        (
-            target(BUILD.signature(OTHER), BUILD.statement(OTHER, "2.0", 1)),
-            "no signature from a signer",
-        ),
+        (target(STRANGER.signature(DIGEST), STRANGER.statement(DIGEST, "2.0", 1)), "no signature from a signer"),
+        (target(VENDOR.signature(DIGEST), VENDOR.statement(DIGEST, "2.0", 1)), "no signature from a signer"),
+        (target(BUILD.signature(OTHER), BUILD.statement(OTHER, "2.0", 1)), "no signature from a signer"),
         (target(BUILD.signature(DIGEST), payload=OTHER), "does not match the signed digest"),
         (target(BUILD.statement(DIGEST, "1.0", 1)), "signed this artifact as app 1.0"),
         (target(BUILD.statement(DIGEST, "2.0", 1, "tool")), "signed this artifact as tool 2.0"),
@@ -72,20 +59,14 @@ def test_below_the_highest_counter_only_a_recent_or_permitted_release_is_accepte
     old = target(BUILD.statement(DIGEST, "2.0", 3), BUILD.signature(DIGEST))
     assert ask(old, DEMANDING, highest_counter=3).proof is not None
     assert "counter 3 is below 7" in ask(old, DEMANDING, highest_counter=7).refusal
-    assert grade_of(ask(old, highest_counter=7))[0] is VerificationGrade.SIGNATURE, (
-        "nobody demands more"
-    )
+    assert grade_of(ask(old, highest_counter=7))[0] is VerificationGrade.SIGNATURE, "nobody demands more"
     ran = (ReleaseProof.from_target(old),)
     assert ask(old, DEMANDING, highest_counter=7, recent=ran).proof is not None
     assert ask(target(), DEMANDING, highest_counter=7, recent=ran).proof is None
     namesake = (replace(ran[0], payload=OTHER, digest=OTHER),)
     assert ask(old, DEMANDING, highest_counter=7, recent=namesake).proof is None
     permitted = target(BUILD.statement(DIGEST, "2.0", 3, rollback_from=7))
-    assert grade_of(ask(permitted, DEMANDING, highest_counter=7)) == (
-        VerificationGrade.STATEMENT,
-        "build",
-        3,
-    )
+    assert grade_of(ask(permitted, DEMANDING, highest_counter=7)) == (VerificationGrade.STATEMENT, "build", 3)
     assert ask(permitted, DEMANDING, highest_counter=8).proof is None, "the permission has ended"
 
 

@@ -23,9 +23,7 @@ def target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
     return Target(version="2.0", payload=payload, release=Release(**release))
 
 
-def ask(
-    desired: Target, text: str = PINS, component: str = "app", **ledger: Any
-) -> VerifierResponse:
+def ask(desired: Target, text: str = PINS, component: str = "app", **ledger: Any) -> VerifierResponse:
     return handle_request(VerifierRequest(component=component, pins=text, target=desired, **ledger))
 
 

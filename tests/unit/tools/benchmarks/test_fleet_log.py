@@ -24,9 +24,7 @@ def test_same_seed_produces_the_same_fleet() -> None:
     assert list(fleet(5, NOW_S, seed=3)) != list(fleet(5, NOW_S, seed=4))
 
 
-async def test_generated_log_contains_the_nodes_in_their_zones(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_generated_log_contains_the_nodes_in_their_zones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(under_test, "NODES_A_ZONE", 4)
     monkeypatch.setattr(under_test, "ZONES_A_REGION", 2)
     monkeypatch.setattr(fleet_log, "NODES_A_COMMIT", 3)

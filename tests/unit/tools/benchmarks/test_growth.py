@@ -12,9 +12,7 @@ from tools.benchmarks.growth.common import Figures
 from tools.benchmarks.growth.parts import PARTS, run
 
 
-def test_a_failed_part_keeps_its_figures_and_later_parts_still_run(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_failed_part_keeps_its_figures_and_later_parts_still_run(monkeypatch: pytest.MonkeyPatch) -> None:
     def lose_lease() -> Figures:
         yield "stall_lease_share", 3.8
         raise RuntimeError("the zone lost its lease")

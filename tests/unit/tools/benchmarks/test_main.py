@@ -26,9 +26,7 @@ def two_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("two_benchmarks")
-@pytest.mark.parametrize(
-    ("arguments", "names"), [([], ["one", "two"]), (["two"], ["two"])], ids=["all", "one"]
-)
+@pytest.mark.parametrize(("arguments", "names"), [([], ["one", "two"]), (["two"], ["two"])], ids=["all", "one"])
 def test_each_benchmark_prints_one_json_line_with_separate_progress_output(
     arguments: list[str], names: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -31,9 +31,7 @@ def test_values_are_rounded_to_four_digits() -> None:
     assert rounded(0) == 0
 
 
-@pytest.mark.parametrize(
-    ("runs", "baselines"), [([], {"a": [1.0]}), ([1.0], {}), ([1.0], {"a": []})]
-)
+@pytest.mark.parametrize(("runs", "baselines"), [([], {"a": [1.0]}), ([1.0], {}), ([1.0], {"a": []})])
 def test_report_requires_measurements(runs: list[float], baselines: dict[str, list[float]]) -> None:
     with pytest.raises(ValueError, match="reports nothing"):
         report("catchup", "events/s", runs, baselines)

@@ -74,17 +74,9 @@ def test_a_correct_history_passes() -> None:
     [
         pytest.param([SENT, ACKNOWLEDGED, BACKUP, RESTORE], id="before the backup"),
         pytest.param([BACKUP, RESTORE, SENT, ACKNOWLEDGED], id="after the restore"),
+        pytest.param([BACKUP, SENT, replace(ACKNOWLEDGED, durable_at=("zone",)), RESTORE], id="written elsewhere"),
         pytest.param(
-            [BACKUP, SENT, replace(ACKNOWLEDGED, durable_at=("zone",)), RESTORE],
-            id="written elsewhere",
-        ),
-        pytest.param(
-            [
-                BACKUP,
-                SENT,
-                replace(ACKNOWLEDGED, durable_at=("zone", "root")),
-                Restored("zone", ()),
-            ],
+            [BACKUP, SENT, replace(ACKNOWLEDGED, durable_at=("zone", "root")), Restored("zone", ())],
             id="durable upstream",
         ),
         pytest.param([BACKUP, SENT, ACKNOWLEDGED, Restored("root", ("x",))], id="seen elsewhere"),
@@ -139,9 +131,7 @@ def test_a_command_that_never_ran_must_have_finished_without_success() -> None:
     ],
 )
 def test_a_difference_between_replicas_is_found(difference: dict[str, Any]) -> None:
-    assert set(checker.check([*RUN, ROOT, MIDDLE, replace(ZONE, **difference)])) == {
-        checker.divergences
-    }
+    assert set(checker.check([*RUN, ROOT, MIDDLE, replace(ZONE, **difference)])) == {checker.divergences}
 
 
 @pytest.mark.parametrize(
@@ -161,18 +151,14 @@ def test_an_incomplete_bundle_is_found() -> None:
     assert set(verdict(Imported(SITE, ("p0",)))) == {checker.incomplete_bundles}
 
 
-@pytest.mark.parametrize(
-    "state", [{"site_policies": ()}, {"site_policies": ("s1", "s2")}, {"alerts": ()}]
-)
+@pytest.mark.parametrize("state", [{"site_policies": ()}, {"site_policies": ("s1", "s2")}, {"alerts": ()}])
 def test_a_revocation_that_voids_too_much_or_is_forgotten_is_found(state: dict[str, Any]) -> None:
     assert set(verdict(**state)) == {checker.broken_revocations}
 
 
 def test_only_alerts_about_past_events_may_remain() -> None:
     assert not verdict(alerts=(REVOKED_ALERT, ("LOG_ROLLED_BACK", "restored")))
-    assert set(verdict(alerts=(REVOKED_ALERT, ("CONTROLLER_DISCONNECTED", "no link")))) == {
-        checker.open_alerts
-    }
+    assert set(verdict(alerts=(REVOKED_ALERT, ("CONTROLLER_DISCONNECTED", "no link")))) == {checker.open_alerts}
 
 
 @pytest.mark.parametrize(

@@ -48,8 +48,7 @@ def test_duplicate_key_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    "data",
-    [b"", b"nul", b"[1", b"NaN", b"[Infinity]", b"1e999", b"9" * 100, b"[1] [2]", b"'a'", b'"a\n"'],
+    "data", [b"", b"nul", b"[1", b"NaN", b"[Infinity]", b"1e999", b"9" * 100, b"[1] [2]", b"'a'", b'"a\n"']
 )
 def test_non_strict_json_is_rejected(data: bytes) -> None:
     assert reason(data) == "DOCUMENT_NO_JSON"

@@ -71,10 +71,7 @@ def test_removed_signers_cannot_sign_an_alternative_history() -> None:
         (pins(ALICE.pinned("app*")), "a component name or"),
         (pins(pinned("a", "text", "app")), "signers.a.public_key: not a valid PEM public key"),
         (pins(pinned("a", ALICE.public_pem + BOB.public_pem, "app")), "multiple keys"),
-        (
-            pins(ALICE.pinned("a"), pinned("twin", ALICE.public_pem, "b")),
-            "same key as another signer",
-        ),
+        (pins(ALICE.pinned("a"), pinned("twin", ALICE.public_pem, "b")), "same key as another signer"),
         (pins(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but .* is 1"),
         (pins(ALICE.pinned("app"), require_statements=["app"]), "unknown setting"),
         ("#" * (MAX_PINS_BYTES + 1), "exceeds the size limit"),

@@ -53,10 +53,7 @@ class BulkZone(SimulatedZone):
         numbers = self._numbers[self.node_count :][:count]
         self._report_sequences.extend([0] * count)
         self._write_events(
-            {
-                number: records.build_node(self.domain, number, has_serial=has_serials)
-                for number in numbers
-            }
+            {number: records.build_node(self.domain, number, has_serial=has_serials) for number in numbers}
         )
 
     def send_reports(self, count: int) -> None:
@@ -101,9 +98,7 @@ class BulkZone(SimulatedZone):
         received = self._state.received(stream)
         chain_hash = chain.extend_chain(self._state.chain_hash(stream), events)
         seal = chain.seal(self._signer, stream, received + len(events), chain_hash)
-        return event_pb2.Run(
-            stream=stream_to_message(stream), first_sequence=received + 1, events=events, seal=seal
-        )
+        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=received + 1, events=events, seal=seal)
 
     def _apply_signed(self, commit: event_pb2.Commit) -> None:
         """Advances the zone's streams as if the commit's events had been pruned."""
@@ -139,9 +134,7 @@ class BulkZone(SimulatedZone):
 
     def _append_to_log(self, commit: event_pb2.Commit) -> None:
         # The compressor's result keeps a buffer of the uncompressed size, which a copy releases.
-        self._compressed_log.append(
-            bytes(memoryview(zstandard.compress(commit.SerializeToString(), 1)))
-        )
+        self._compressed_log.append(bytes(memoryview(zstandard.compress(commit.SerializeToString(), 1))))
 
     def _read_log(self, first_offset: int) -> list[event_pb2.Commit]:
         page = self._compressed_log[first_offset : first_offset + COMMITS_PER_READ]

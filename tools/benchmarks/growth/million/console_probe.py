@@ -84,13 +84,8 @@ def open_console(deployment: Deployment) -> Iterator[httpx.Client]:
     ).log_path
     wait_until(lambda: "\n" in log.read_text(), "the console's URL")
     url = log.read_text().split()[0]
-    with (
-        httpx.Client(
-            base_url=urljoin(url, "/"),
-            follow_redirects=True,
-            timeout=CALL_TIMEOUT_S,
-            trust_env=False,
-        ) as browser,
-    ):
+    with httpx.Client(
+        base_url=urljoin(url, "/"), follow_redirects=True, timeout=CALL_TIMEOUT_S, trust_env=False
+    ) as browser:
         browser.get(url).raise_for_status()
         yield browser

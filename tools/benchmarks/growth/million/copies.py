@@ -51,10 +51,7 @@ def copy_nodes(data_dir: Path, originals: int, total: int) -> None:
         store.create_function("crc32", 2, crc32)
         store.create_function("subject_seed", 2, checksums.subject_seed)
         checksums.track_totals(store)
-        store.execute(
-            _PLAN_COPIES,
-            {"originals": originals, "total": total, "format": f"nodes/{NODE_ID_FORMAT}"},
-        )
+        store.execute(_PLAN_COPIES, {"originals": originals, "total": total, "format": f"nodes/{NODE_ID_FORMAT}"})
         store.execute(_COPY_SUBJECTS)
         store.executescript(_COPY_REPORTS)
         _copy_rows(store, originals, total)

@@ -21,15 +21,7 @@ from tools.benchmarks.reports import ROOT
 from tools.benchmarks.resident import peak_resident_mib
 from tools.lab.processes import RunningProcess
 
-FIGURES = (
-    "standby_s",
-    "crash_s",
-    "report_us",
-    "steady_cores",
-    "restart_s",
-    "policy_s",
-    "rollout_us",
-)
+FIGURES = ("standby_s", "crash_s", "report_us", "steady_cores", "restart_s", "policy_s", "rollout_us")
 
 #: An agent's default interval between inspections. Every inspection finds changed gauges.
 REPORT_INTERVAL_S = 300
@@ -137,9 +129,7 @@ def _measure_crash(fleet: Fleet[ReportingZone], load_s: float) -> Figures:
     fleet.check_reports()
 
 
-def _measure_reports(
-    fleet: Fleet[ReportingZone], idle_cores: float, load_s: float, rest_s: float
-) -> Figures:
+def _measure_reports(fleet: Fleet[ReportingZone], idle_cores: float, load_s: float, rest_s: float) -> Figures:
     meter = _CpuMeter(fleet.root, idle_cores)
     reports = fleet.offer(BulkZone.send_reports, REPORTS_PER_S, load_s)
     fleet.wait_until_synced()
@@ -152,9 +142,7 @@ def _measure_reports(
     fleet.check_reports()
 
 
-def _measure_steady_load(
-    fleet: Fleet[ReportingZone], idle_cores: float, steady_s: float, rest_s: float
-) -> Figures:
+def _measure_steady_load(fleet: Fleet[ReportingZone], idle_cores: float, steady_s: float, rest_s: float) -> Figures:
     def count_events() -> int:
         return sum(fleet.deployment.events(zone.domain, ROOT).total() for zone in fleet.zones)
 

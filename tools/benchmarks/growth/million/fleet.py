@@ -51,9 +51,7 @@ PROGRESS_INTERVAL_S = 30.0
 class Fleet(ZoneGroup[Z]):
     """Controls the root and its zones. Node `n` belongs to zone `n % len(zones)`. All methods block."""
 
-    def __init__(
-        self, deployment: Deployment, zones: Sequence[Z], loop: asyncio.AbstractEventLoop
-    ) -> None:
+    def __init__(self, deployment: Deployment, zones: Sequence[Z], loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(deployment, zones, loop)
         #: The number of nodes that the root must list.
         self.node_count = 0
@@ -76,13 +74,7 @@ class Fleet(ZoneGroup[Z]):
                 self._show_progress(self.root, f"{self.node_count} nodes sent")
         self.wait_until_current()
 
-    def offer(
-        self,
-        action: Callable[[Z, int], None],
-        per_s: float,
-        duration_s: float,
-        batch_s: float = 1.0,
-    ) -> int:
+    def offer(self, action: Callable[[Z, int], None], per_s: float, duration_s: float, batch_s: float = 1.0) -> int:
         """Calls `action` on each zone every `batch_s` with its share of `per_s` reports, and returns their total."""
         width, total = len(self.zones), 0
         batch_size = min(per_s * batch_s / width, self.zones[0].node_count)
@@ -133,9 +125,7 @@ class Fleet(ZoneGroup[Z]):
                     page = stub.ListNodes(request, timeout=CALL_TIMEOUT_S)
                     yield page
                     pending = page.read_model.pending_node_count
-                    self._show_progress(
-                        process, f"{page.total_size} nodes listed, {pending} pending"
-                    )
+                    self._show_progress(process, f"{page.total_size} nodes listed, {pending} pending")
                     time.sleep(POLL_S)
             time.sleep(5 * POLL_S)
         raise TimeoutError(f"{process.name} did not list {self.node_count} current nodes")
@@ -166,22 +156,16 @@ class Fleet(ZoneGroup[Z]):
     def check_reports(self, replica: int = 1) -> None:
         """Raises `AssertionError` unless a replica's filters and twins reflect each zone's `last_report`."""
         for subject, report in filter(None, (zone.last_report for zone in self.zones)):
-            matching = (
-                f"id = {subject.partition('/')[2]} AND battery = {report.runtime.battery_pct}"
-            )
+            matching = f"id = {subject.partition('/')[2]} AND battery = {report.runtime.battery_pct}"
             request = node_pb2.ListNodesRequest(filter=matching, view=node_pb2.NODE_VIEW_FULL)
             nodes = self.deployment.call(ROOT, request, replica).nodes
             shown = [node.actual_state.components[0].values for node in nodes]
-            assert shown == [report.components[0].values], (
-                f"the root shows an old report of {subject}"
-            )
+            assert shown == [report.components[0].values], f"the root shows an old report of {subject}"
 
     def _show_progress(self, process: RunningProcess, progress: str) -> None:
         if time.monotonic() >= self._next_progress_s:
             self._next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
-            say(
-                f"  {process.name}: {progress}; {cpu_s(process):.0f} CPU s, {resident_mib(process.pid)} MiB"
-            )
+            say(f"  {process.name}: {progress}; {cpu_s(process):.0f} CPU s, {resident_mib(process.pid)} MiB")
 
 
 @contextmanager
@@ -195,15 +179,10 @@ def start_fleet(zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
         deployment.start_controller(ROOT)
         deployment.wait_for_leader(ROOT, TIMEOUT_S)
         policies.create_policies(deployment)
-        members = [
-            zone_type(deployment, plan, range(index, sys.maxsize, zones))
-            for index, plan in enumerate(plans)
-        ]
+        members = [zone_type(deployment, plan, range(index, sys.maxsize, zones)) for index, plan in enumerate(plans)]
         fleet = Fleet(deployment, members, loop)
         fleet.join()
-        say(
-            f"connected {zones} zones to process {fleet.root.pid}; logs are in {deployment.directory}"
-        )
+        say(f"connected {zones} zones to process {fleet.root.pid}; logs are in {deployment.directory}")
         try:
             yield fleet
         except Exception as error:

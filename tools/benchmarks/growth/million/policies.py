@@ -34,9 +34,7 @@ def create_policies(deployment: Deployment) -> None:
         for version in VERSIONS:
             verdict = client.call(_build_artifact(version, key)).artifact.verdict
             assert verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED, verdict
-        client.call(
-            policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=POLICY, spec=_build_spec())
-        )
+        client.call(policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=POLICY, spec=_build_spec()))
 
 
 def build_edit() -> policy_pb2.UpdatePolicyRequest:

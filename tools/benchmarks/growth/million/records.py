@@ -34,9 +34,7 @@ def build_node(domain: str, number: int, *, has_serial: bool) -> dict[Aspect, ev
     templates = _serialize_templates(number % TEMPLATES)
     events = {aspect: event_pb2.Event.FromString(data) for aspect, data in templates.items()}
     events[aspects.PLACEMENT].placement.domain = domain
-    events[aspects.NODE_SPEC].node_spec.hardware.serial = (
-        random.randbytes(8).hex() if has_serial else ""
-    )
+    events[aspects.NODE_SPEC].node_spec.hardware.serial = random.randbytes(8).hex() if has_serial else ""
     inventory = events[aspects.INVENTORY].inventory
     inventory.hostname = NODE_ID_FORMAT % number
     inventory.disks[0].serial = random.randbytes(6).hex()
@@ -46,9 +44,7 @@ def build_node(domain: str, number: int, *, has_serial: bool) -> dict[Aspect, ev
 
 def build_report(number: int) -> event_pb2.Event:
     """Returns a report in which a node's gauges have new values within their limits, and its state is unchanged."""
-    event = event_pb2.Event.FromString(
-        _serialize_templates(number % TEMPLATES)[aspects.ACTUAL_STATE]
-    )
+    event = event_pb2.Event.FromString(_serialize_templates(number % TEMPLATES)[aspects.ACTUAL_STATE])
     _fill_report(event, number)
     return event
 
@@ -98,10 +94,7 @@ def _serialize_templates(number: int) -> dict[Aspect, bytes]:
 def _build_blobs(image: int) -> tuple[Blob, Blob]:
     names = (f"package-{number}" for number in range(PACKAGES_PER_IMAGE))
     packages = Packages(tuple(DebianPackage(name, "amd64", f"1.{image}") for name in names))
-    package_list, sbom = (
-        build_packages_blob(packages),
-        build_sbom_blob(packages, nodes.inventory(0).os),
-    )
+    package_list, sbom = (build_packages_blob(packages), build_sbom_blob(packages, nodes.inventory(0).os))
     assert package_list is not None
     assert sbom is not None
     return package_list, sbom

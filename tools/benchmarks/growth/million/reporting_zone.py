@@ -20,17 +20,10 @@ class ReportingZone(BulkZone):
         proposal = self._propose()
         for number in self._pick_reporters(count):
             event = records.build_report(number)
-            report = nodelink_pb2.Report(
-                sequence=event.report_sequence, actual_state=event.actual_state
-            )
+            report = nodelink_pb2.Report(sequence=event.report_sequence, actual_state=event.actual_state)
             reporter = Reporter(self.domain, records.NODE_ID_FORMAT % number, event.report_source)
             result = draft_reports(
-                proposal,
-                _UnusedBudgets(),
-                reporter,
-                [sanitize_report(report)],
-                {report.sequence},
-                self._gauges,
+                proposal, _UnusedBudgets(), reporter, [sanitize_report(report)], {report.sequence}, self._gauges
             )
             assert result.reports == 1, f"the zone did not accept a report from {reporter.node}"
         self._commit(proposal)
@@ -49,7 +42,5 @@ class _UnusedBudgets(NodeBudgets):
     def __init__(self) -> None:
         pass
 
-    def report_account(
-        self, state_view: StateView, domain: str, node: str, now_ms: int
-    ) -> BudgetAccount:
+    def report_account(self, state_view: StateView, domain: str, node: str, now_ms: int) -> BudgetAccount:
         return BudgetAccount(bytes_per_ms=1, burst_bytes=2**20, now_ms=now_ms, paid_until_ms=now_ms)

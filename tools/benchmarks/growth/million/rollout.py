@@ -14,14 +14,7 @@ from datetime import timedelta
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import controller_pb2, node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import check_batches
-from tools.benchmarks.deployment import (
-    CALL_TIMEOUT_S,
-    Deployment,
-    cpu_s,
-    deployed,
-    settle,
-    used_cores,
-)
+from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, deployed, settle, used_cores
 from tools.benchmarks.growth.common import TIMEOUT_S, Figures, count_indexed_nodes
 from tools.benchmarks.growth.million import rollout_zone
 from tools.benchmarks.growth.million.policies import create_policies
@@ -51,10 +44,7 @@ ROLLOUT_TIMEOUT_S = 900.0
 def measure(nodes: int) -> Figures:
     """Measures a rollout to `nodes` nodes. Raises `TimeoutError`, or `AssertionError` if the rollout pauses."""
     zones = [f"z{number:04}" for number in range(max(2, math.ceil(nodes / NODES_PER_ZONE)))]
-    plans = [
-        DomainPlan(ROOT, kind="global", level="global"),
-        *(DomainPlan(zone, ROOT, log="sqlite") for zone in zones),
-    ]
+    plans = [DomainPlan(ROOT, kind="global", level="global"), *(DomainPlan(zone, ROOT, log="sqlite") for zone in zones)]
     with deployed(plans, ROOT) as deployment:
         _start_controllers(deployment, zones)
         _add_nodes(deployment, zones, nodes)
@@ -79,10 +69,7 @@ def _start_controllers(deployment: Deployment, zones: Sequence[str]) -> None:
     deployment.start_controller(ROOT)
     deployment.wait_for_leader(ROOT, TIMEOUT_S)
     create_policies(deployment)
-    deployment.call(
-        ROOT,
-        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="app", spec={"display_name": "app"}),
-    )
+    deployment.call(ROOT, policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="app", spec={"display_name": "app"}))
     for zone in zones:
         deployment.start_controller(zone, module=rollout_zone.__name__)
         deployment.wait_for_authority(zone, TIMEOUT_S)

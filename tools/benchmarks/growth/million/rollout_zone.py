@@ -88,11 +88,7 @@ class ScriptedAgents:
             proposal.write(self._domain, f"nodes/{node}", aspect, body, principal=f"node:{node}")
 
     def _apply(
-        self,
-        proposal: Proposal,
-        desired_states: DesiredStates,
-        node: str,
-        report: node_pb2.ActualState,
+        self, proposal: Proposal, desired_states: DesiredStates, node: str, report: node_pb2.ActualState
     ) -> None:
         desired = desired_states.maintained_state(self._domain, node, proposal.wall_ms).apply
         target = desired.components[COMPONENT]
@@ -127,7 +123,5 @@ def install(host: Host) -> None:
 
 
 if __name__ == "__main__":
-    with mock.patch.object(
-        app, "assemble", partial(app.assemble, features=(*app.FEATURES, install))
-    ):
+    with mock.patch.object(app, "assemble", partial(app.assemble, features=(*app.FEATURES, install))):
         main()

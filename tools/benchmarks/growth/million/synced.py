@@ -25,9 +25,7 @@ MAX_REPLICA_MIB = 2048
 STANDBY = 2
 
 
-def measure(
-    zones: int = 100, nodes: int = 1_000_000, steady_s: float = 120.0, rest_s: float = 120.0
-) -> Figures:
+def measure(zones: int = 100, nodes: int = 1_000_000, steady_s: float = 120.0, rest_s: float = 120.0) -> Figures:
     """Runs all phases. The load runs for `steady_s` before the edit, after the edit and after the failover.
 
     `rest_s` is the longest wait for background work after the fill. Raises `RuntimeError` if a limit is exceeded.
@@ -46,18 +44,13 @@ def measure(
             raise RuntimeError(f"limits exceeded: {', '.join(exceeded)}")
 
 
-def _run_phases(
-    fleet: Fleet[BulkZone], console: ConsoleProbe, nodes: int, steady_s: float, rest_s: float
-) -> Figures:
+def _run_phases(fleet: Fleet[BulkZone], console: ConsoleProbe, nodes: int, steady_s: float, rest_s: float) -> Figures:
     def finish(phase: str, *replicas: int) -> Figures:
         yield from console.finish_phase(phase)
         for replica in replicas:
             process = fleet.deployment.controller(ROOT, replica)
             yield f"{phase}_r{replica}_peak_mib", peak_resident_mib(process.pid)
-            yield (
-                f"{phase}_r{replica}_lost_leases",
-                fleet.deployment.count_lost_leases(ROOT, replica),
-            )
+            yield (f"{phase}_r{replica}_lost_leases", fleet.deployment.count_lost_leases(ROOT, replica))
 
     yield from _fill(fleet, nodes, rest_s)
     yield from finish("fill", 1)
@@ -117,14 +110,9 @@ def _fail_over(fleet: Fleet[BulkZone], console: ConsoleProbe, steady_s: float) -
     yield "failover_leader_s", time.monotonic() - started_s
     # Under load, there may be no moment at which all zones are in sync.
     for zone in fleet.zones:
-        fleet.wait_for(
-            [zone], lambda each: each.dials > dials[each] and each.is_in_sync(), "reconnect"
-        )
+        fleet.wait_for([zone], lambda each: each.dials > dials[each] and each.is_in_sync(), "reconnect")
     yield "failover_synced_s", time.monotonic() - started_s
-    yield (
-        "after_failover_cores",
-        used_cores([fleet.deployment.controller(ROOT, STANDBY)], steady_s)[0],
-    )
+    yield ("after_failover_cores", used_cores([fleet.deployment.controller(ROOT, STANDBY)], steady_s)[0])
 
 
 def _measure_files(fleet: Fleet[BulkZone]) -> Figures:

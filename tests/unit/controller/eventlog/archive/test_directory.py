@@ -24,9 +24,7 @@ def test_missing_directory_is_empty_and_created_on_demand(tmp_path: Path) -> Non
     assert directory.segments(NONCE) == [SEGMENT]
     assert directory.read(SEGMENT).commits == [b"one", b"two"]
     assert directory.disk_usage_bytes([SEGMENT]) == directory.segment_path(SEGMENT).stat().st_size
-    assert [path.name for path in directory.path.iterdir()] == [
-        directory.segment_path(SEGMENT).name
-    ]
+    assert [path.name for path in directory.path.iterdir()] == [directory.segment_path(SEGMENT).name]
 
 
 def test_segments_of_other_logs_and_unrelated_files_are_ignored(tmp_path: Path) -> None:
@@ -46,9 +44,7 @@ def test_write_is_idempotent(tmp_path: Path) -> None:
     assert directory.segments(NONCE) == [SEGMENT]
 
 
-def test_full_disk_leaves_no_temporary_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_leaves_no_temporary_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_: int) -> None:
         raise OSError(28, "No space left on device")
 

@@ -27,11 +27,7 @@ def encoded(commits: list[CommitAt]) -> bytes:
     return encode_segment(build_segment(NONCE, BEFORE, commits), commits)
 
 
-@given(
-    st.lists(st.binary(max_size=200), min_size=1, max_size=40),
-    st.integers(0, 2**63),
-    st.integers(1),
-)
+@given(st.lists(st.binary(max_size=200), min_size=1, max_size=40), st.integers(0, 2**63), st.integers(1))
 def test_segment_round_trips(bodies: list[bytes], first: int, max_bytes: int) -> None:
     commits = [(first + number, body) for number, body in enumerate(bodies)]
     content = decode_segment(encoded(commits))

@@ -29,13 +29,9 @@ def test_remote_endpoint_requires_tls() -> None:
     assert EtcdAccess(["https://etcd.example:2379"], TLS).addresses() == ("etcd.example:2379",)
 
 
-@pytest.mark.parametrize(
-    ("endpoint", "tls"), [("https://127.0.0.1:2379", None), ("http://127.0.0.1:2379", TLS)]
-)
+@pytest.mark.parametrize(("endpoint", "tls"), [("https://127.0.0.1:2379", None), ("http://127.0.0.1:2379", TLS)])
 def test_the_scheme_must_agree_with_the_tls_settings(endpoint: str, tls: TlsFiles | None) -> None:
-    with pytest.raises(
-        EtcdRequestRejected, match="use https if TLS files are configured, and http otherwise"
-    ):
+    with pytest.raises(EtcdRequestRejected, match="use https if TLS files are configured, and http otherwise"):
         EtcdAccess([endpoint], tls).addresses()
 
 
@@ -56,6 +52,4 @@ def test_missing_certificate_file_is_reported(tmp_path: Path) -> None:
 
 
 def test_a_password_is_never_shown() -> None:
-    assert "secret" not in repr(
-        EtcdAccess(["127.0.0.1:1"], password=EtcdPassword("user", "secret"))
-    )
+    assert "secret" not in repr(EtcdAccess(["127.0.0.1:1"], password=EtcdPassword("user", "secret")))

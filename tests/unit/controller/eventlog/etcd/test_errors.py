@@ -36,22 +36,12 @@ from controller.eventlog.etcd.errors import (
         (StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty", TokenStale),
         (StatusCode.INVALID_ARGUMENT, "etcdserver: revision of auth store is old", TokenStale),
         (StatusCode.PERMISSION_DENIED, "etcdserver: permission denied", AccessDenied),
-        (
-            StatusCode.OUT_OF_RANGE,
-            "etcdserver: mvcc: required revision has been compacted",
-            Compacted,
-        ),
+        (StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted", Compacted),
         (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", SpaceExceeded),
         (StatusCode.INVALID_ARGUMENT, "etcdserver: request is too large", EtcdRequestRejected),
-        (
-            StatusCode.RESOURCE_EXHAUSTED,
-            "CLIENT: Received message larger than max (9 vs. 4)",
-            ReplyTooLarge,
-        ),
+        (StatusCode.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (9 vs. 4)", ReplyTooLarge),
     ],
 )
-def test_grpc_status_maps_to_the_expected_error_class(
-    code: StatusCode, details: str, meaning: type[EtcdError]
-) -> None:
+def test_grpc_status_maps_to_the_expected_error_class(code: StatusCode, details: str, meaning: type[EtcdError]) -> None:
     failure = translate_error(AioRpcError(code, Metadata(), Metadata(), details))
     assert type(failure) is meaning

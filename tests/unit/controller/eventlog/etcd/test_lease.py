@@ -26,9 +26,7 @@ def connection() -> Mock:
 
 
 @pytest.fixture
-async def lease(
-    clock: Clock, connection: Mock, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Lease]:
+async def lease(clock: Clock, connection: Mock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lease]:
     """A lease whose keep-alives are all rejected because of their token."""
     rejection = Future[EtcdError]()
     rejection.set_result(TokenStale("invalid auth token"))
@@ -40,9 +38,7 @@ async def lease(
     await lease.abandon()
 
 
-async def test_hung_login_fails_over_before_the_lease_expires(
-    clock: Clock, connection: Mock, lease: Lease
-) -> None:
+async def test_hung_login_fails_over_before_the_lease_expires(clock: Clock, connection: Mock, lease: Lease) -> None:
     await clock.advance(seconds=TTL_S / 2 + 0.1)
     connection.mark_unhealthy.assert_called()
     assert lease.valid

@@ -35,44 +35,32 @@ async def grant(
     served: Controller, role: options_pb2.Role, domain: str, by: Any = ADMIN, **fields: Any
 ) -> access_pb2.RoleBinding:
     request = access_pb2.CreateRoleBindingRequest(
-        domain=domain,
-        binding_id="b1",
-        spec=access_pb2.RoleBindingSpec(role=role, members=["user:alice"]),
-        **fields,
+        domain=domain, binding_id="b1", spec=access_pb2.RoleBindingSpec(role=role, members=["user:alice"]), **fields
     )
     binding: access_pb2.RoleBinding = (await served.stub.CreateRoleBinding(request, **by)).binding
     return binding
 
 
 def policy_in(domain: str) -> policy_pb2.CreatePolicyRequest:
-    return policy_pb2.CreatePolicyRequest(
-        domain=domain, policy_id="p1", spec=policy_pb2.PolicySpec(version="v1")
-    )
+    return policy_pb2.CreatePolicyRequest(domain=domain, policy_id="p1", spec=policy_pb2.PolicySpec(version="v1"))
 
 
 async def test_binding_grants_access_only_to_its_members(enforced: Controller) -> None:
     code, info, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     assert dict(info.metadata)["role"] == "domain-admin"
-    assert (
-        "souverixctl create role-binding region-a --role domain-admin --member user:alice" in text
-    )
+    assert "souverixctl create role-binding region-a --role domain-admin --member user:alice" in text
 
     binding = await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
 
-    assert (binding.name, binding.update_principal) == (
-        "domains/region-a/bindings/b1",
-        "user:admin",
-    )
+    assert (binding.name, binding.update_principal) == ("domains/region-a/bindings/b1", "user:admin")
     created = await enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE)
     assert created.policy.update_principal == "user:alice"
     code, _, _ = await refusal(enforced.stub.CreatePolicy(policy_in("region-b"), **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_denial_includes_a_shell_quoted_grant_command(
-    enforced: Controller,
-) -> None:
+async def test_denial_includes_a_shell_quoted_grant_command(enforced: Controller) -> None:
     """Also for names with signs that a shell would act on, as identity providers make them."""
     name = "oidc:auth0|5f3c#1@corp"
     caller: Any = {"metadata": (("souverix-principal", name),)}
@@ -108,9 +96,7 @@ async def test_deleting_a_binding_revokes_access_and_closes_streams(enforced: Co
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_lists_and_watches_are_restricted_to_the_callers_subtree(
-    enforced: Controller,
-) -> None:
+async def test_lists_and_watches_are_restricted_to_the_callers_subtree(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
     for domain in ("global", "region-a", "region-b"):
         await enforced.stub.CreatePolicy(policy_in(domain), **ADMIN)
@@ -145,17 +131,13 @@ async def test_caller_cannot_grant_more_than_its_own_role(enforced: Controller) 
 async def test_caller_cannot_raise_a_binding_above_its_own_role(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     fleet_admins = access_pb2.CreateRoleBindingRequest(
-        domain="global",
-        binding_id="chiefs",
-        spec={"role": options_pb2.ROLE_FLEET_ADMIN, "members": ["user:chief"]},
+        domain="global", binding_id="chiefs", spec={"role": options_pb2.ROLE_FLEET_ADMIN, "members": ["user:chief"]}
     )
     chiefs = (await enforced.stub.CreateRoleBinding(fleet_admins, **ADMIN)).binding
 
     async def update(name: str, by: Any, **spec: Any) -> access_pb2.RoleBinding:
         request = access_pb2.UpdateRoleBindingRequest(binding={"name": name, "spec": spec})
-        binding: access_pb2.RoleBinding = (
-            await enforced.stub.UpdateRoleBinding(request, **by)
-        ).binding
+        binding: access_pb2.RoleBinding = (await enforced.stub.UpdateRoleBinding(request, **by)).binding
         return binding
 
     own = "domains/region-a/bindings/b1"
@@ -174,16 +156,12 @@ async def test_caller_cannot_raise_a_binding_above_its_own_role(enforced: Contro
     for change in ({"members": ["user:alice"]}, {"role": options_pb2.ROLE_VIEWER}):
         code, _, _ = await refusal(update(chiefs.name, ALICE, **change))
         assert code is grpc.StatusCode.PERMISSION_DENIED
-    code, _, _ = await refusal(
-        update("domains/global/bindings/admins", ALICE, role=options_pb2.ROLE_FLEET_ADMIN)
-    )
+    code, _, _ = await refusal(update("domains/global/bindings/admins", ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_denials_are_audited_including_reads(enforced: Controller) -> None:
-    await refusal(
-        enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE)
-    )
+    await refusal(enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE))
     record = [item.write.body() for item in enforced.replica.state.audits][-1]
     assert (record.principal, record.reason) == ("user:alice", "ACCESS_DENIED")
     assert record.action == "souverix.v1.PolicyService/ListPolicies"
@@ -193,14 +171,8 @@ async def test_invalid_binding_error_identifies_the_field(enforced: Controller) 
     for spec, field in (
         (access_pb2.RoleBindingSpec(members=["user:a"]), "spec.role"),
         (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER), "spec.members"),
-        (
-            access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["a b"]),
-            "spec.members[0]",
-        ),
-        (
-            access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["node:n"]),
-            "spec.members[0]",
-        ),
+        (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["a b"]), "spec.members[0]"),
+        (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["node:n"]), "spec.members[0]"),
     ):
         request = access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b", spec=spec)
         code, info, _ = await refusal(enforced.stub.CreateRoleBinding(request, **ADMIN))
@@ -215,21 +187,16 @@ async def test_binding_writes_follow_api_conventions(enforced: Controller) -> No
     assert await grant(enforced, options_pb2.ROLE_VIEWER, "region-a", request_id="r1") == one
     code, _, _ = await refusal(
         enforced.stub.CreateRoleBinding(
-            access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=one.spec),
-            **ADMIN,
+            access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=one.spec), **ADMIN
         )
     )
     assert code is grpc.StatusCode.ALREADY_EXISTS
     delete = access_pb2.DeleteRoleBindingRequest(name=one.name, etag="other")
     code, _, _ = await refusal(enforced.stub.DeleteRoleBinding(delete, **ADMIN))
     assert code is grpc.StatusCode.ABORTED
-    listed = await enforced.stub.ListRoleBindings(
-        access_pb2.ListRoleBindingsRequest(member="user:alice"), **ADMIN
-    )
+    listed = await enforced.stub.ListRoleBindings(access_pb2.ListRoleBindingsRequest(member="user:alice"), **ADMIN)
     assert list(listed.bindings) == [one]
-    got = await enforced.stub.GetRoleBinding(
-        access_pb2.GetRoleBindingRequest(name=one.name), **ADMIN
-    )
+    got = await enforced.stub.GetRoleBinding(access_pb2.GetRoleBindingRequest(name=one.name), **ADMIN)
     assert got.binding == one
 
 

@@ -38,9 +38,7 @@ class Followed:
 
 
 @pytest.fixture
-async def followed(
-    certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Followed]:
+async def followed(certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Followed]:
     monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.01)
     held = ReloadedCredentials(certificate_tree.controller("global"))
     authenticator = CertificateAuthenticator(held, root_controller().state)
@@ -61,9 +59,7 @@ async def said(caplog: pytest.LogCaptureFixture, text: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_renewed_certificate_is_served_and_reported(
-    followed: Followed, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_renewed_certificate_is_served_and_reported(followed: Followed, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     before = followed.held.current.leaf
     followed.renew()
@@ -72,9 +68,7 @@ async def test_renewed_certificate_is_served_and_reported(
     assert fingerprint(shown) == fingerprint(followed.held.current.leaf) != fingerprint(before)
 
 
-async def test_invalid_file_is_ignored_and_reported_once(
-    followed: Followed, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_invalid_file_is_ignored_and_reported_once(followed: Followed, caplog: pytest.LogCaptureFixture) -> None:
     before = followed.held.current
     followed.held.files.certificate.write_bytes(b"torn")
     await said(caplog, "failed to reload certificates")

@@ -44,9 +44,7 @@ ONE = "a1" * 32
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with region-a below it."""
-    async with root_served(
-        tmp_path / "root", access=AccessSection("enforce", ("user:admin",))
-    ) as served:
+    async with root_served(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as served:
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = ROOT
         await served.stub.CreateDomain(creation, **ADMIN)
@@ -54,9 +52,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 def revoking(**fields: Any) -> revocation_pb2.RevokeCertificateRequest:
-    return revocation_pb2.RevokeCertificateRequest(
-        **{"reason": "lost", "domain": "region-a", **fields}
-    )
+    return revocation_pb2.RevokeCertificateRequest(**{"reason": "lost", "domain": "region-a", **fields})
 
 
 def of_node(name: str = "n1", **fields: Any) -> revocation_pb2.RevokeCertificateRequest:
@@ -106,18 +102,14 @@ async def test_ca_is_revoked_in_its_issuing_domain_and_the_root_ca_cannot_be_rev
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     region = to_der(certificate_tree.authorities["region-a"].certificate)
-    code, info, _ = await refusal(
-        controller.stub.RevokeCertificate(revoking(certificate=region), **ADMIN)
-    )
+    code, info, _ = await refusal(controller.stub.RevokeCertificate(revoking(certificate=region), **ADMIN))
     assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, ROOT)
     made = await revoke(controller, revoking(certificate=region, domain=""))
     assert made.domain == ROOT
     top = to_der(certificate_tree.authorities[ROOT].certificate)
     assert (await revoke(controller, revoking(certificate=top, domain=ROOT))).domain == ROOT
     root = to_der(certificate_tree.root.certificate)
-    code, _, text = await refusal(
-        controller.stub.RevokeCertificate(revoking(certificate=root, domain=ROOT), **ADMIN)
-    )
+    code, _, text = await refusal(controller.stub.RevokeCertificate(revoking(certificate=root, domain=ROOT), **ADMIN))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert "rotate the root CA instead" in text
 
@@ -134,9 +126,7 @@ async def test_latest_identity_revocation_takes_precedence(controller: Controlle
     second = await revoke(controller, earlier)
     assert second.spec.certificates.identity.issued_before.seconds == revoked_s
     assert second.etag != first.etag
-    code, info, _ = await refusal(
-        controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN)
-    )
+    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
     future = of_node()
     future.identity.issued_before.seconds = int(time.time()) + 3600
@@ -181,10 +171,7 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
         ({"fingerprint": "12"}, "fingerprint"),
         ({"serial_number": "xyz"}, "serial_number"),
         ({"certificate": b"none"}, "certificate"),
-        (
-            {"certificate": b"", "certificate_expire_time": Timestamp(seconds=1)},
-            "certificate_expire_time",
-        ),
+        ({"certificate": b"", "certificate_expire_time": Timestamp(seconds=1)}, "certificate_expire_time"),
     ],
 )
 async def test_invalid_revocation_target_is_rejected(
@@ -195,9 +182,7 @@ async def test_invalid_revocation_target_is_rejected(
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(
-    controller: Controller,
-) -> None:
+async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(controller: Controller) -> None:
     tried = await controller.stub.RevokeCertificate(of_node(validate_only=True), **ADMIN)
     assert tried.revocation.id == "identity-node-n1"
     assert not tried.receipt.domain
@@ -240,9 +225,7 @@ async def test_per_domain_limit_applies_only_to_new_revocations(
     await revoke(controller, of_node("n3", domain=ROOT))
 
 
-async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstream_ones(
-    tmp_path: Path,
-) -> None:
+async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstream_ones(tmp_path: Path) -> None:
     """It is not even master of its domain, and has no autonomy: what is lost there is told there."""
     async with zone_served(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
         made = await zone.stub.RevokeCertificate(of_node(domain=""))
@@ -252,16 +235,12 @@ async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstrea
         assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
 
 
-async def test_continued_use_of_a_revoked_certificate_raises_an_attention_item(
-    controller: Controller,
-) -> None:
+async def test_continued_use_of_a_revoked_certificate_raises_an_attention_item(controller: Controller) -> None:
     callers = RevokedCallers(controller.replica.steady_clock.now_ms)
     controller.host.signals.provide(RevokedCaller, callers.recent)
     callers.record_rejection("region-a", "controller:region-a-control", "it was revoked")
     kind = attention_pb2.ATTENTION_KIND_REVOKED_CALLER
-    watch = controller.stub.WatchAttentionItems(
-        attention_pb2.WatchAttentionItemsRequest(kinds=[kind]), **ADMIN
-    )
+    watch = controller.stub.WatchAttentionItems(attention_pb2.WatchAttentionItemsRequest(kinds=[kind]), **ADMIN)
     async with asyncio.timeout(DEADLINE_S):
         while (frame := await watch.read()).HasField("bookmark"):
             pass
@@ -271,14 +250,10 @@ async def test_continued_use_of_a_revoked_certificate_raises_an_attention_item(
 
 
 @pytest.mark.parametrize(
-    ("node_kind", "principal"),
-    [(node_pb2.NODE_KIND_UNSPECIFIED, "node:n1"), (node_pb2.NODE_KIND_RELAY, "relay:n1")],
+    ("node_kind", "principal"), [(node_pb2.NODE_KIND_UNSPECIFIED, "node:n1"), (node_pb2.NODE_KIND_RELAY, "relay:n1")]
 )
 async def test_decommissioning_first_revokes_the_nodes_certificates(
-    controller: Controller,
-    certificate_tree: CertificateTree,
-    node_kind: node_pb2.NodeKind,
-    principal: str,
+    controller: Controller, certificate_tree: CertificateTree, node_kind: node_pb2.NodeKind, principal: str
 ) -> None:
     """A relay's agent has the relay's certificate, so that is what is revoked."""
     spec = node_pb2.NodeSpec(kind=node_kind)
@@ -304,15 +279,11 @@ async def test_decommissioning_first_revokes_the_nodes_certificates(
     await revoke(controller, revoking(domain=ROOT, identity=identity))
     await move("CONFIRM_DECOMMISSION_STEP", step=lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED)
     done = await move("CONFIRM_DECOMMISSION_STEP", **confirm)
-    assert (
-        lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED in done.node.lifecycle.completed_steps
-    )
+    assert lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED in done.node.lifecycle.completed_steps
     audited = [
         item.write.body()
         for item in controller.replica.state.audits
         if item.write.body().action.endswith("RevokeCertificate")
     ]
     assert [record.principal for record in audited] == ["user:admin"] * 2
-    assert (
-        audited[0].resource == f"domains/{ROOT}/revocations/identity-{principal.replace(':', '-')}"
-    )
+    assert audited[0].resource == f"domains/{ROOT}/revocations/identity-{principal.replace(':', '-')}"

@@ -13,11 +13,7 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import publish_root_ca_if_missing
 from controller.fleet.trust import MAX_CAS
-from controller.pki.ca_files import (
-    CaFile,
-    find_ca_mismatches,
-    read_ca_file,
-)
+from controller.pki.ca_files import CaFile, find_ca_mismatches, read_ca_file
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.ca import IssuingCa, new_root
@@ -46,9 +42,7 @@ class Top:
 
     def foreign(self) -> IssuingCa:
         """Returns a CA for the root domain of another federation."""
-        return authority_below(
-            new_root(new_tls_key(), "other.test", ROOT, self.now), ROOT, self.now
-        )
+        return authority_below(new_root(new_tls_key(), "other.test", ROOT, self.now), ROOT, self.now)
 
     def keep(self, domain: str, *authorities: IssuingCa) -> None:
         pem = to_pem(c for authority in authorities for c in authority.intermediates)

@@ -51,9 +51,7 @@ class Told:
 
     def look(self, *, complete: bool = True) -> None:
         """Looks for news, as the driver does."""
-        due = self.announced.due_notifications(
-            self.queue.items(), self.queue, self.now_s, complete=complete
-        )
+        due = self.announced.due_notifications(self.queue.items(), self.queue, self.now_s, complete=complete)
         messages = []
         for news, id_ in due:
             item = self.queue.get(id_)
@@ -147,10 +145,7 @@ def test_nodes_share_one_alert_until_the_last_one_recovers() -> None:
     assert messages.sent() == []
     messages.put(1, 5, severity=Severity.CRITICAL)
     messages.settle()
-    assert messages.sent() == [
-        (WebhookEventType.STARTED, "nodes/n1"),
-        (WebhookEventType.STARTED, "nodes/n5"),
-    ]
+    assert messages.sent() == [(WebhookEventType.STARTED, "nodes/n1"), (WebhookEventType.STARTED, "nodes/n5")]
     messages.put()
     messages.settle()
     assert sorted(messages.sent()) == [
@@ -213,19 +208,13 @@ def test_more_severe_item_is_sent_even_if_the_record_is_full() -> None:
     for severity in Severity:
         items = [
             attention_pb2.AttentionItem(
-                id=f"{severity}-{number}",
-                severity=f"ATTENTION_SEVERITY_{severity.name}",
-                cause="x" * 500,
+                id=f"{severity}-{number}", severity=f"ATTENTION_SEVERITY_{severity.name}", cause="x" * 500
             )
             for number in range(600)
         ]
         for _ in range(10):  # What was sent leaves room for more.
             announced.enqueue(
-                [
-                    (WebhookEventType.STARTED, each, each.id)
-                    for each in items
-                    if each.id not in announced.open_items
-                ],
+                [(WebhookEventType.STARTED, each, each.id) for each in items if each.id not in announced.open_items],
                 1_000,
             )
             announced.pending_messages.clear()

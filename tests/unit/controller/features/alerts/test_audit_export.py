@@ -27,9 +27,7 @@ def test_message_has_a_length_prefix_and_an_rfc_5424_header() -> None:
     assert len(message) == int(length)
     header, text = message[: message.index("{")], message[message.index("{") :]
     # Facility 13 (log audit), severity 4 (warning).
-    assert header == (
-        "<108>1 2023-11-14T22:13:20.250Z region-a-control souverix-controller - audit - "
-    )
+    assert header == ("<108>1 2023-11-14T22:13:20.250Z region-a-control souverix-controller - audit - ")
     document = json.loads(text)
     assert document["id"] == "edge-a1/region-a-control/2/7"
     assert document["record"]["principal"] == "user:alice"

@@ -32,9 +32,7 @@ class Failing:
         await asyncio.Event().wait()
 
 
-async def test_failed_export_is_counted_and_restarted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_failed_export_is_counted_and_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receivers, "RESTART_DELAY_S", 0.01)
     counted: list[tuple[float, str]] = []
     export, journal = Failing(), Any

@@ -65,10 +65,7 @@ async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controlle
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
-    assert (item.kind, item.resource) == (
-        attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
-        "nodes/n1",
-    )
+    assert (item.kind, item.resource) == (attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED, "nodes/n1")
     assert (item.domain, item.severity) == (ROOT, attention_pb2.ATTENTION_SEVERITY_HIGH)
     assert item.state == attention_pb2.ATTENTION_STATE_OPEN
     assert item.title == "n1 is disconnected"
@@ -76,23 +73,17 @@ async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controlle
     assert item.next_step == "souverixctl get history n1 --type connectivity"
     parts = item.score_parts
     assert item.score == pytest.approx(parts.kind * parts.severity * parts.age)
-    assert (
-        await root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))
-    ).item.id == item.id
+    assert (await root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))).item.id == item.id
     await link(root, "n1", LIVE)
     assert await items(root) == []
-    code, _, _ = await refusal(
-        root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))
-    )
+    code, _, _ = await refusal(root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name)))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_drift_and_health_items_follow_the_node_records(root: Controller) -> None:
     await create(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
-    await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
-    )
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired)))
     actual = node_pb2.ActualState(components=running_app("1.0.0"))
     actual.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
     actual.runtime.health_reason = "disk is full"
@@ -134,8 +125,7 @@ async def test_lists_are_filtered_paginated_and_ordered_by_score(root: Controlle
 
 async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     many = [
-        QueueItem(NODE_DISCONNECTED, ROOT, f"nodes/n{n}", Severity.HIGH, 0, "", "", id=f"{n:016}")
-        for n in range(1001)
+        QueueItem(NODE_DISCONNECTED, ROOT, f"nodes/n{n}", Severity.HIGH, 0, "", "", id=f"{n:016}") for n in range(1001)
     ]
     monkeypatch.setattr(AttentionQueue, "items", lambda _: iter(many))
     request = attention_pb2.ListAttentionItemsRequest(page_size=1000)
@@ -157,15 +147,7 @@ async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.Mo
 def test_summary_title_counts_each_node_once(nodes: list[int], title: str) -> None:
     members = [
         QueueItem(
-            NODE_DISCONNECTED,
-            f"z{index % 400}",
-            f"nodes/n{node}",
-            Severity.HIGH,
-            0,
-            "",
-            "",
-            id=str(index),
-            title="Top",
+            NODE_DISCONNECTED, f"z{index % 400}", f"nodes/n{node}", Severity.HIGH, 0, "", "", id=str(index), title="Top"
         )
         for index, node in enumerate(nodes)
     ]
@@ -206,9 +188,7 @@ async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) ->
     assert not reopened.item.HasField("mark")
     code, info, _ = await refusal(root.stub.MarkAttentionItem(marking(item.name, state=OPEN)))
     assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "FAILED_PRECONDITION")
-    request = marking(
-        item.name, state=SNOOZED, reason="parts come today", snooze=Duration(nanos=400_000_000)
-    )
+    request = marking(item.name, state=SNOOZED, reason="parts come today", snooze=Duration(nanos=400_000_000))
     snoozed = await root.stub.MarkAttentionItem(request)
     assert snoozed.item.state == attention_pb2.ATTENTION_STATE_SNOOZED
     assert snoozed.item.mark.HasField("snooze_until")
@@ -232,9 +212,7 @@ async def test_mark_is_withdrawn_when_its_item_is_resolved(root: Controller) -> 
     """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
     await create(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
-    await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
-    )
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired)))
     await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
     item = await the_item(root)
     await root.stub.MarkAttentionItem(acknowledging(item))
@@ -275,21 +253,12 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
 @pytest.mark.parametrize(
     ("request_", "field"),
     [
-        (
-            marking(),
-            "reason",
-        ),
+        (marking(), "reason"),
         (marking("nodes/n1", reason="r" * 2000), "name"),
         (marking(state=0, reason="r"), "state"),
         (marking(reason="r", snooze=Duration(seconds=1)), "snooze"),
-        (
-            marking(state=SNOOZED, reason="r"),
-            "snooze",
-        ),
-        (
-            marking(state=SNOOZED, reason="r", snooze=Duration(seconds=10**8)),
-            "snooze",
-        ),
+        (marking(state=SNOOZED, reason="r"), "snooze"),
+        (marking(state=SNOOZED, reason="r", snooze=Duration(seconds=10**8)), "snooze"),
         (marking("", state=OPEN), "name"),
         (attention_pb2.GetAttentionItemRequest(name="nodes/n1"), "name"),
         (attention_pb2.ListAttentionItemsRequest(kinds=[99]), "kinds"),  # type: ignore[list-item]
@@ -297,16 +266,11 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
         (attention_pb2.ListAttentionItemsRequest(min_score=-1), "min_score"),
         (attention_pb2.ListAttentionItemsRequest(domain="NO"), "domain"),
         (attention_pb2.ListAttentionItemsRequest(page_token="x"), "page_token"),
-        (
-            attention_pb2.ListAttentionItemsRequest(page_token=forged("9" * 30 + " 1 x")),
-            "page_token",
-        ),
+        (attention_pb2.ListAttentionItemsRequest(page_token=forged("9" * 30 + " 1 x")), "page_token"),
         (attention_pb2.ListAttentionItemsRequest(page_token=forged("1")), "page_token"),
     ],
 )
-async def test_invalid_input_error_identifies_the_field(
-    root: Controller, request_: Any, field: str
-) -> None:
+async def test_invalid_input_error_identifies_the_field(root: Controller, request_: Any, field: str) -> None:
     method = type(request_).__name__.removesuffix("Request")
     code, info, _ = await refusal(getattr(root.stub, method)(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
@@ -316,15 +280,11 @@ async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Control
     await create(root, "n1")
     for transition in ("ENROLL", "ACTIVATE"):
         await root.stub.TransitionNode(
-            node_pb2.TransitionNodeRequest(
-                name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}"
-            )
+            node_pb2.TransitionNodeRequest(name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}")
         )
     await link(root, "n1", DISCONNECTED)
     assert len(await items(root)) == 1
-    request = node_pb2.TransitionNodeRequest(
-        name="nodes/n1", transition="LIFECYCLE_TRANSITION_ENTER_MAINTENANCE"
-    )
+    request = node_pb2.TransitionNodeRequest(name="nodes/n1", transition="LIFECYCLE_TRANSITION_ENTER_MAINTENANCE")
     request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + 3_600_000)
     await root.stub.TransitionNode(request)
     assert await items(root) == []
@@ -341,9 +301,7 @@ async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Control
     assert "firmware 2.1.3" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
 
 
-async def test_unreachable_controller_raises_an_item_at_its_peer(
-    root: Controller,
-) -> None:
+async def test_unreachable_controller_raises_an_item_at_its_peer(root: Controller) -> None:
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
     declaration = DomainDeclaration(
         "edge-a1", domain_pb2.DomainSpec(parent=ROOT), "global-control",
@@ -362,10 +320,7 @@ async def test_unreachable_controller_raises_an_item_at_its_peer(
     await create(root, "z1", domain="edge-a1")
     now = timestamp(time.time_ns() // 1_000_000)
     down = facts_pb2.PeerLink(
-        state=facts_pb2.PEER_LINK_STATE_DOWN,
-        reason="connection_lost",
-        last_heard_time=now,
-        time=now,
+        state=facts_pb2.PEER_LINK_STATE_DOWN, reason="connection_lost", last_heard_time=now, time=now
     )
     key = Key("edge-a1", "controllers/edge-a1-control", PEER_LINK)
     await root.replica.journal().submit(lambda p: p.write(*key, down, principal="controller:x"))
@@ -428,16 +383,12 @@ async def test_watch_sends_current_items_then_changes_and_can_resume(root: Contr
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
 
 
-async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new_report(
-    root: Controller,
-) -> None:
+async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new_report(root: Controller) -> None:
     await create(root, "n1")
     limit = policy_pb2.ValueLimit(value="gateway.certificate_end")
     limit.min_time_left.seconds = 3600
     spec = policy_pb2.PolicySpec(value_limits=[limit])
-    await root.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="gateways", spec=spec)
-    )
+    await root.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="gateways", spec=spec))
     outside_from = utc_now() + timedelta(seconds=1)
     end = outside_from + timedelta(hours=1)
     component = node_pb2.ComponentState(name="gateway", values={"certificate_end": end.isoformat()})

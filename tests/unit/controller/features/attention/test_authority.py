@@ -40,11 +40,7 @@ def record_conflicts(controller: MemoryController) -> None:
         record = build_conflict_record(due, controller.state.rank, resolved=False)
         controller.submit(
             lambda p, record=record: p.write(  # type: ignore[misc]
-                record.domain,
-                f"conflicts/{record.conflict_id}",
-                CONFLICT,
-                record,
-                principal="controller:x",
+                record.domain, f"conflicts/{record.conflict_id}", CONFLICT, record, principal="controller:x"
             )
         )
 
@@ -53,9 +49,7 @@ def move_authority(by: MemoryController, domain: str, master: str) -> None:
     key = Key(domain, f"domains/{domain}", AUTHORITY)
     current = by.state.authority.records[domain]
     parent_term = by.state.authority.get_term(current.parent)
-    record = next_authority_record(
-        current, master, force=True, reason="lost", parent_term=parent_term
-    )
+    record = next_authority_record(current, master, force=True, reason="lost", parent_term=parent_term)
     by.submit(lambda p: p.write(*key, record, principal="user:x"))
 
 
@@ -68,15 +62,8 @@ def test_conflict_has_an_item_from_recording_until_resolution() -> None:
     assert check_conflict(zone.state, key) == CheckResult()
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
-    assert (found.kind, found.severity, found.domain) == (
-        CONFLICT_OPEN,
-        Severity.MEDIUM,
-        ZONE,
-    )
-    assert (
-        "edge-a1-control and global-control concurrently changed the policy of policies/p1"
-        in found.message
-    )
+    assert (found.kind, found.severity, found.domain) == (CONFLICT_OPEN, Severity.MEDIUM, ZONE)
+    assert "edge-a1-control and global-control concurrently changed the policy of policies/p1" in found.message
     conflict_id = found.subject.partition("/")[2]
     assert found.next_step == f"souverixctl describe conflict {conflict_id}"
     zone.write_policy(ZONE, "v3")
@@ -94,9 +81,7 @@ def test_conflict_with_a_deletion_reports_whether_the_resource_exists() -> None:
     zone.submit(write_deletion_conflicts)
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
-    assert found.message.endswith(
-        f"was concurrently deleted by {zone.name} and modified or created; it still exists"
-    )
+    assert found.message.endswith(f"was concurrently deleted by {zone.name} and modified or created; it still exists")
 
 
 def test_conflicting_authority_records_report_both_masters_of_record() -> None:
@@ -135,24 +120,17 @@ def test_planned_transfer_is_reported_as_stuck_after_a_timeout() -> None:
 def test_late_writes_of_a_superseded_master_are_reported_temporarily() -> None:
     root, _ = tree()
     told = audit_pb2.AuditRecord(
-        action="superseded.write",
-        details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"},
+        action="superseded.write", details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"}
     )
     write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, told, principal="controller:x"))
     result = check_late_write(context(root, root.now_ms), ROOT, write)
     (found,) = result.conditions
-    assert (found.kind, found.domain, found.subject) == (
-        AUTHORITY_MISMATCH,
-        ZONE,
-        "controllers/old-control",
-    )
+    assert (found.kind, found.domain, found.subject) == (AUTHORITY_MISMATCH, ZONE, "controllers/old-control")
     assert "policies/p1 policy 7" in found.message
     assert result.requeue_at_ms is not None
     assert check_late_write(context(root, result.requeue_at_ms), ROOT, write) == CheckResult()
     before_ms = found.since_ms - 1
-    assert check_late_write(context(root, before_ms), ROOT, write) == CheckResult(
-        (), found.since_ms
-    )
+    assert check_late_write(context(root, before_ms), ROOT, write) == CheckResult((), found.since_ms)
     other = audit_pb2.AuditRecord(action="about superseded.write", details=told.details)
     note = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, other, principal="controller:x"))
     assert check_late_write(context(root, root.now_ms), ROOT, note) == CheckResult()

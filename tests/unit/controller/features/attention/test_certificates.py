@@ -7,10 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from controller.features.attention.conditions import Condition
-from controller.features.attention.probes.credentials import (
-    CERTIFICATE_EXPIRING,
-    check_certificates,
-)
+from controller.features.attention.probes.credentials import CERTIFICATE_EXPIRING, check_certificates
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.attention.signals import CertificateSignal
 
@@ -18,16 +15,13 @@ BEGIN = datetime(2026, 3, 1, tzinfo=UTC)
 
 
 def judged(lifetime: timedelta, at: timedelta, problem: str = "") -> list[Condition]:
-    held = CertificateSignal(
-        "edge-a1", "nodes/n1", BEGIN, BEGIN + lifetime, "souverixctl describe node n1", problem
-    )
+    held = CertificateSignal("edge-a1", "nodes/n1", BEGIN, BEGIN + lifetime, "souverixctl describe node n1", problem)
     now_ms = int((BEGIN + at).timestamp() * 1000)
     return list(check_certificates([held], AttentionLimits(), now_ms))
 
 
 @pytest.mark.parametrize(
-    ("lifetime", "notice"),
-    [(timedelta(hours=24), timedelta(hours=4)), (timedelta(days=1095), timedelta(days=30))],
+    ("lifetime", "notice"), [(timedelta(hours=24), timedelta(hours=4)), (timedelta(days=1095), timedelta(days=30))]
 )
 def test_expiry_is_reported_in_the_last_sixth_of_the_lifetime_capped_at_one_month(
     lifetime: timedelta, notice: timedelta

@@ -19,9 +19,7 @@ from tests.federation_fixture import ROOT, root_controller
 
 HOUR_MS = 3_600_000
 
-DELIVERIES = st.builds(
-    command_pb2.Delivery, state=st.sampled_from(command_pb2.DeliveryState.values())
-)
+DELIVERIES = st.builds(command_pb2.Delivery, state=st.sampled_from(command_pb2.DeliveryState.values()))
 
 
 def record(node: str, delivery: command_pb2.Delivery, proposal: Proposal) -> None:
@@ -29,13 +27,9 @@ def record(node: str, delivery: command_pb2.Delivery, proposal: Proposal) -> Non
 
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), DELIVERIES), max_size=6))
-def test_affected_sources_give_the_same_result_as_a_full_scan(
-    changes: list[tuple[str, command_pb2.Delivery]],
-) -> None:
+def test_affected_sources_give_the_same_result_as_a_full_scan(changes: list[tuple[str, command_pb2.Delivery]]) -> None:
     root = root_controller()
-    context = CheckContext(
-        root.state, AttentionLimits(), ROOT, root.now_ms, count_nodes=lambda _: 0
-    )
+    context = CheckContext(root.state, AttentionLimits(), ROOT, root.now_ms, count_nodes=lambda _: 0)
     incremental, indexed, full = (CommandFailureTracker(root.state) for _ in range(3))
     command = f"{ROOT}/commands/c1"
     for node, delivery in changes:

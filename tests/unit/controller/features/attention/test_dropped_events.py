@@ -6,10 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.attention.checks.controllers import (
-    DROPPED_EVENTS_ITEM_TTL_MS,
-    EVENTS_DROPPED,
-)
+from controller.features.attention.checks.controllers import DROPPED_EVENTS_ITEM_TTL_MS, EVENTS_DROPPED
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
@@ -24,9 +21,7 @@ class Reports:
     def __init__(self) -> None:
         self.root = root_controller()
         self.region = controller_below(self.root, "region", "a")
-        self._sources = SourceEvaluator(
-            self.root.state, lambda *_: [], AttentionLimits(), ROOT, lambda _: 0
-        )
+        self._sources = SourceEvaluator(self.root.state, lambda *_: [], AttentionLimits(), ROOT, lambda _: 0)
         self._results: dict[str, CheckResult] = {}
 
     def write(self, at: MemoryController, names: str, reporter: str = "", **fields: Any) -> None:
@@ -34,17 +29,11 @@ class Reports:
         for name in names:
             record.events.add(subject=f"policies/{name}", principal="user:test")
         subject = f"drops/{reporter or at.name}/a/voided"
-        at.submit(
-            lambda p: p.write(
-                "a", subject, DROPPED_EVENTS, record, principal=f"controller:{at.name}"
-            )
-        )
+        at.submit(lambda p: p.write("a", subject, DROPPED_EVENTS, record, principal=f"controller:{at.name}"))
         self.root.receive_from(at)
         assert self.root.last_applied
         self._sources.start_slice(self.root.now_ms)
-        self._results.update(
-            map(self._sources.evaluate, self._sources.affected_sources(self.root.last_applied))
-        )
+        self._results.update(map(self._sources.evaluate, self._sources.affected_sources(self.root.last_applied)))
 
     def list_shown(self) -> list[str]:
         self._sources.start_slice(self.root.now_ms)

@@ -108,20 +108,7 @@ def kinds_of(feed: AttentionFeed) -> dict[str, set[AttentionKind]]:
 
 async def troubled(root: Controller) -> None:
     """Nodes in every kind of trouble that facts tell of."""
-    await create(
-        root,
-        "away",
-        "alone",
-        "hot",
-        "old",
-        "waived",
-        "flaps",
-        "fine",
-        "back",
-        "fast",
-        "forged",
-        "stuck",
-    )
+    await create(root, "away", "alone", "hot", "old", "waived", "flaps", "fine", "back", "fast", "forged", "stuck")
     await write(root, "nodes/away", LINK_STATE, link(5))
     await write(root, "nodes/alone", LINK_STATE, link(4))
     await write(root, "nodes/back", LINK_STATE, link(6, 3600))
@@ -136,28 +123,17 @@ async def troubled(root: Controller) -> None:
     fast = node_pb2.ActualState(components=running_app("1.0.0"))
     fast.report_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
     await write(root, "nodes/fast", ACTUAL_STATE, fast)
-    incident = reconnect_pb2.ReconnectIncident(
-        kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
-    )
+    incident = reconnect_pb2.ReconnectIncident(kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1")
     incident.time.CopyFrom(timestamp(_now_ms() - 60_000))
     await write(root, "nodes/forged", RECONNECT_INCIDENT, incident)
     for node in ("old", "waived"):
         desired = node_pb2.DesiredState(components=app("2.0.0"))
         await write(root, f"nodes/{node}", DESIRED_STATE, desired)
-        await write(
-            root,
-            f"nodes/{node}",
-            ACTUAL_STATE,
-            node_pb2.ActualState(components=running_app("1.0.0")),
-        )
-    waiver = drift_pb2.DriftWaiver(
-        field="components.app.target_version", reason="no parts", any_value=True
-    )
+        await write(root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0")))
+    waiver = drift_pb2.DriftWaiver(field="components.app.target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
     await write(root, "nodes/waived", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
-    delivery = command_pb2.Delivery(
-        command_id="c1", node="old", state=command_pb2.DELIVERY_STATE_FAILED
-    )
+    delivery = command_pb2.Delivery(command_id="c1", node="old", state=command_pb2.DELIVERY_STATE_FAILED)
     delivery.update_time.CopyFrom(timestamp(_now_ms()))
     await write(root, "commands/c1/old", DELIVERY, delivery)
 
@@ -192,12 +168,7 @@ def dated(feed: AttentionFeed) -> list[QueueItem]:
 async def test_policy_change_rechecks_unmodified_nodes(root: Controller) -> None:
     await create(root, "n1", "n2")
     for node in ("n1", "n2"):
-        await write(
-            root,
-            f"nodes/{node}",
-            ACTUAL_STATE,
-            node_pb2.ActualState(components=running_app("1.0.0")),
-        )
+        await write(root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0")))
     async with fed(root) as feed:
         assert kinds_of(feed) == {}
         spec = policy_pb2.PolicySpec(components=app("2.0.0"))
@@ -207,9 +178,7 @@ async def test_policy_change_rechecks_unmodified_nodes(root: Controller) -> None
         first = {item.since_ms for item in feed.queue.items()}
         spec.components["app"].target_version = "3.0.0"
         name = f"domains/{ROOT}/policies/p1"
-        await root.stub.UpdatePolicy(
-            policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=name, spec=spec))
-        )
+        await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=name, spec=spec)))
         await until(lambda: all(item.since_ms not in first for item in feed.queue.items()))
         await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=name))
         await until(lambda: kinds_of(feed) == {})
@@ -219,12 +188,8 @@ async def test_items_are_raised_and_resolved_as_time_passes(root: Controller) ->
     await create(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
     await write(root, "nodes/n1", DESIRED_STATE, desired)
-    await write(
-        root, "nodes/n1", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0"))
-    )
-    waiver = drift_pb2.DriftWaiver(
-        field="components.app.target_version", reason="no parts", any_value=True
-    )
+    await write(root, "nodes/n1", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0")))
+    waiver = drift_pb2.DriftWaiver(field="components.app.target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 1000))
     async with fed(root) as feed:
         await write(root, "nodes/n1", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
@@ -243,9 +208,7 @@ async def test_persistent_backlog_on_a_connected_node_raises_an_item(root: Contr
         await until(lambda: kinds_of(feed) == {})
 
 
-async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(
-    root: Controller,
-) -> None:
+async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(root: Controller) -> None:
     zone = MemoryController(f"{ZONE}-control", ZONE, Ed25519Signer.generate())
     await declare_zone(root, zone)
     cause = Cause(NODE_SYNC_DEBT, ZONE, "nodes/z1")
@@ -260,10 +223,7 @@ async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(
         cause="reports wait",
     )
     request = attention_pb2.MarkAttentionItemRequest(
-        state=attention_pb2.ATTENTION_STATE_ACKNOWLEDGED,
-        name=f"attention/{seen.id}",
-        reason="on it",
-        seen=seen,
+        state=attention_pb2.ATTENTION_STATE_ACKNOWLEDGED, name=f"attention/{seen.id}", reason="on it", seen=seen
     )
     async with fed(root) as feed:
         served = AttentionService(root.replica, feed)
@@ -295,10 +255,7 @@ async def declare_zone(root: Controller, zone: MemoryController) -> None:
     term = root.replica.state.authority.get_term(ROOT)
     await root.replica.journal().submit(
         lambda p: declare_domain(
-            lambda d, s, a, body: p.write(d, s, a, body, principal="user:test"),
-            declaration,
-            term,
-            p.wall_ms,
+            lambda d, s, a, body: p.write(d, s, a, body, principal="user:test"), declaration, term, p.wall_ms
         )
     )
 

@@ -5,12 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.eventlog.port import StoreUsage
-from controller.features.attention.probes.storage import (
-    DISK_FULL,
-    DiskSignal,
-    check_disk,
-    check_quota,
-)
+from controller.features.attention.probes.storage import DISK_FULL, DiskSignal, check_disk, check_quota
 from controller.fleet.attention.rules import Severity
 
 GIB = 1024**3
@@ -26,9 +21,7 @@ TOTAL = 100 * GIB
         (DiskSignal(GIB // 20, GIB), Severity.HIGH, "less than 5% free space"),
     ],
 )
-def test_full_or_nearly_full_disk_is_reported(
-    disk: DiskSignal, severity: Severity, words: str
-) -> None:
+def test_full_or_nearly_full_disk_is_reported(disk: DiskSignal, severity: Severity, words: str) -> None:
     [found] = check_disk("zone-control", "zone", disk, 7)
     assert (found.kind, found.severity) == (DISK_FULL, severity)
     assert words in found.message
@@ -47,11 +40,7 @@ def test_etcd_quota_warning_counts_free_pages() -> None:
 
 @pytest.mark.parametrize(
     "store",
-    [
-        StoreUsage(6 * GIB, 0, "", 8 * GIB),
-        StoreUsage(7 * GIB, 0),
-        StoreUsage(8 * GIB, 0, "full", 8 * GIB),
-    ],
+    [StoreUsage(6 * GIB, 0, "", 8 * GIB), StoreUsage(7 * GIB, 0), StoreUsage(8 * GIB, 0, "full", 8 * GIB)],
     ids=["enough space", "no quota", "already reported as full"],
 )
 def test_no_etcd_quota_warning(store: StoreUsage) -> None:

@@ -6,10 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.attention.checks.controllers import (
-    CONTROLLER_DISCONNECTED,
-    check_parent_link,
-)
+from controller.features.attention.checks.controllers import CONTROLLER_DISCONNECTED, check_parent_link
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.probes.credentials import ROOT_SUPERSEDED, check_root
 from controller.features.attention.probes.links import (
@@ -24,11 +21,7 @@ from controller.features.attention.probes.links import (
     check_limits,
     check_peer,
 )
-from controller.features.attention.probes.streams import (
-    STREAM_QUARANTINED,
-    STREAM_WAITING,
-    check_streams,
-)
+from controller.features.attention.probes.streams import STREAM_QUARANTINED, STREAM_WAITING, check_streams
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.state_view import timestamp
@@ -66,9 +59,7 @@ def record_link(near: MemoryController, far: str, domain: str, *, down: bool) ->
 
 def hop(seen_by: MemoryController, domain: str, now_ms: int | None = None) -> CheckResult:
     now_ms = seen_by.now_ms if now_ms is None else now_ms
-    context = CheckContext(
-        seen_by.state, LIMITS, seen_by.identity.domain, now_ms, count_nodes=lambda _: 0
-    )
+    context = CheckContext(seen_by.state, LIMITS, seen_by.identity.domain, now_ms, count_nodes=lambda _: 0)
     return check_parent_link.evaluate(context, domain)
 
 
@@ -147,11 +138,7 @@ def test_child_near_its_limit_is_reported_before_it_is_throttled(
     found = list(check_limits(signal, REGION, 0))
     assert [each.severity for each in found] == ([severity] if severity else [])
     for each in found:
-        assert (each.kind, each.domain, each.subject) == (
-            CHILD_LIMIT,
-            REGION,
-            f"domains/{ZONE}",
-        )
+        assert (each.kind, each.domain, each.subject) == (CHILD_LIMIT, REGION, f"domains/{ZONE}")
         assert all(reason in each.message for reason in signal.throttle_reasons)
 
 
@@ -184,11 +171,7 @@ def test_rejected_runs_are_reported() -> None:
         for number, discarded in enumerate((False, False, False, True))
     }
     (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)
-    assert (found.kind, found.severity, found.extent) == (
-        STREAM_QUARANTINED,
-        Severity.HIGH,
-        2.0,
-    )
+    assert (found.kind, found.severity, found.extent) == (STREAM_QUARANTINED, Severity.HIGH, 2.0)
     held.quarantine_reason = "CHAIN_MISMATCH"
     (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)
     assert found.severity is Severity.CRITICAL
@@ -198,12 +181,7 @@ def test_rejected_runs_are_reported() -> None:
 
 def test_a_backlog_belongs_to_the_nodes_domain() -> None:
     backlog = build_backlog_condition(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
-    assert (backlog.kind, backlog.domain, backlog.since_ms, backlog.extent) == (
-        NODE_SYNC_DEBT,
-        ZONE,
-        7,
-        4.0,
-    )
+    assert (backlog.kind, backlog.domain, backlog.since_ms, backlog.extent) == (NODE_SYNC_DEBT, ZONE, 7, 4.0)
 
 
 def test_superseded_root_key_is_reported_until_the_configuration_is_updated() -> None:
@@ -214,11 +192,7 @@ def test_superseded_root_key_is_reported_until_the_configuration_is_updated() ->
     root.rotate_root(new)
     zone.receive_from(root)
     [found] = check_root(zone.state, zone.name, ZONE, zone.now_ms)
-    assert (found.kind, found.domain, found.subject) == (
-        ROOT_SUPERSEDED,
-        ZONE,
-        f"controllers/{zone.name}",
-    )
+    assert (found.kind, found.domain, found.subject) == (ROOT_SUPERSEDED, ZONE, f"controllers/{zone.name}")
     assert compute_key_id(new.public_key) in found.message
     chain = zone.state.keys.roots.successions
     again = MemoryController(zone.name, ZONE, new, root_chain=chain)

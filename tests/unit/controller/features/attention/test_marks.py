@@ -24,9 +24,7 @@ from souverix.v1 import attention_pb2
 
 NOW_MS = 1_800_000_000_000
 CAUSE = Cause(NODE_DISCONNECTED, "edge-a1", "nodes/n1")
-ITEM = QueueItem(
-    *CAUSE, Severity.MEDIUM, NOW_MS - 60_000, "words", "souverixctl x", nodes=1, id=item_id(CAUSE)
-)
+ITEM = QueueItem(*CAUSE, Severity.MEDIUM, NOW_MS - 60_000, "words", "souverixctl x", nodes=1, id=item_id(CAUSE))
 GROUP = replace(ITEM, subject="domains/edge-a1", nodes=10, examples=("nodes/n1", "nodes/n2"))
 OPEN, ACKNOWLEDGED, SNOOZED = MarkState.OPEN, MarkState.ACKNOWLEDGED, MarkState.SNOOZED
 SEEN = new_mark(ITEM, None, ACKNOWLEDGED, "on it", 0, NOW_MS)
@@ -77,15 +75,9 @@ def test_mark_is_withdrawn_only_once() -> None:
 
 
 def test_mark_stores_the_kind_subject_and_occurrence_of_its_item() -> None:
-    assert (SEEN.kind, SEEN.subject) == (
-        attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
-        "nodes/n1",
-    )
+    assert (SEEN.kind, SEEN.subject) == (attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED, "nodes/n1")
     assert SEEN.occurrence_time.ToMilliseconds() == ITEM.since_ms
-    assert (build_withdrawal(SEEN).kind, build_withdrawal(SEEN).subject) == (
-        SEEN.kind,
-        SEEN.subject,
-    )
+    assert (build_withdrawal(SEEN).kind, build_withdrawal(SEEN).subject) == (SEEN.kind, SEEN.subject)
 
 
 @pytest.mark.parametrize("span_ms", [0, -1, MAX_SNOOZE_S * 1000 + 1])

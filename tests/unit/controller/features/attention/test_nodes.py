@@ -15,12 +15,7 @@ from controller.features.attention.checks.connectivity import (
     NODE_FLAPPING,
     NODE_RECONNECT_STUCK,
 )
-from controller.features.attention.checks.drift import (
-    COMPONENT_GUARDED,
-    NODE_DRIFT,
-    UPDATE_FAILED,
-    WAIVER_EXPIRING,
-)
+from controller.features.attention.checks.drift import COMPONENT_GUARDED, NODE_DRIFT, UPDATE_FAILED, WAIVER_EXPIRING
 from controller.features.attention.checks.health import NODE_CLOCK_SKEW, NODE_UNHEALTHY
 from controller.features.attention.checks.lifecycle import (
     DECOMMISSION_STUCK,
@@ -66,15 +61,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import document_to_struct
-from souverix.v1 import (
-    attestation_pb2,
-    connectivity_pb2,
-    drift_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    policy_pb2,
-    reconnect_pb2,
-)
+from souverix.v1 import attestation_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2, reconnect_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, START_MS, root_controller
 
@@ -143,9 +130,7 @@ class Node:
         for source in undecided:
             queue.put(source, sources.evaluate(source)[1].conditions)
         queue.refresh()
-        assert {(i.cause, i.since_ms) for i in queue.items()} == {
-            (c.cause, c.since_ms) for c in result.conditions
-        }
+        assert {(i.cause, i.since_ms) for i in queue.items()} == {(c.cause, c.since_ms) for c in result.conditions}
         self.history_reads = reads
         return result
 
@@ -184,18 +169,13 @@ def test_deleted_or_unknown_node_has_no_conditions(node: Node) -> None:
     node.link(Mode.DISCONNECTED)
     node.put(EXISTENCE, facts_pb2.Existence(exists=False))
     assert node.check() == CheckResult()
-    sources = SourceEvaluator(
-        root_controller().state, lambda *_: [], LIMITS, ROOT, count_nodes=lambda _: 0
-    )
+    sources = SourceEvaluator(root_controller().state, lambda *_: [], LIMITS, ROOT, count_nodes=lambda _: 0)
     assert sources.evaluate(NODE) == (NODE, CheckResult())
 
 
 @pytest.mark.parametrize(
     ("mode", "kind", "severity"),
-    [
-        (Mode.AUTONOMOUS, NODE_AUTONOMOUS, Severity.MEDIUM),
-        (Mode.DISCONNECTED, NODE_DISCONNECTED, Severity.HIGH),
-    ],
+    [(Mode.AUTONOMOUS, NODE_AUTONOMOUS, Severity.MEDIUM), (Mode.DISCONNECTED, NODE_DISCONNECTED, Severity.HIGH)],
 )
 def test_disconnection_uses_the_transition_time_or_else_the_event_time(
     node: Node, mode: Mode, kind: AttentionKind, severity: Severity
@@ -264,9 +244,7 @@ def test_low_battery_is_reported_until_charged_and_missing_battery_is_ignored(no
 
 def test_drift_lists_some_fields_and_counts_the_rest(node: Node) -> None:
     node.desire("2.0.0", configuration=dict.fromkeys("abcd", 1))
-    node.report(
-        components=running_app("1.0.0", document_to_struct(dict.fromkeys("abcd", 2))),
-    )
+    node.report(components=running_app("1.0.0", document_to_struct(dict.fromkeys("abcd", 2))))
     found = node.only(NODE_DRIFT)
     assert found.severity is Severity.HIGH
     assert found.message.endswith(
@@ -284,9 +262,7 @@ def test_drift_starts_at_the_declaration_regardless_of_later_reports(node: Node)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
     assert "drifted fields: components.app.target_version; drift" in found.message
     # What the node applied later dates it, but never beyond the report: its clock may be wrong.
-    node.report(
-        components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9)
-    )
+    node.report(components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9))
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 
 
@@ -323,10 +299,7 @@ def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node
     end_ms = notice_ms + ms(LIMITS.waiver_notice_s)
     waivers = [
         drift_pb2.DriftWaiver(field=field, reason="r", any_value=True, expire_time=timestamp(at_ms))
-        for field, at_ms in (
-            ("components.app.target_version", end_ms),
-            ("components.app.configuration", START_MS + 5),
-        )
+        for field, at_ms in (("components.app.target_version", end_ms), ("components.app.configuration", START_MS + 5))
     ]
     node.put(DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
     assert node.check().conditions == ()
@@ -351,9 +324,7 @@ def test_rejected_release_is_reported_once_regardless_of_desired_state(node: Nod
 def test_failed_configuration_is_not_blamed_on_the_running_version(node: Node) -> None:
     update = {"version": "1.0", "previous_version": "1.0", "state": "UPDATE_STATE_STUCK"}
     node.report(components=[{"name": "web", "version": "1.0", "updates": [update]}])
-    assert (
-        "failed after the update to the desired configuration" in node.only(UPDATE_FAILED).message
-    )
+    assert "failed after the update to the desired configuration" in node.only(UPDATE_FAILED).message
 
 
 def test_failed_update_is_reported_while_still_relevant(node: Node) -> None:
@@ -384,14 +355,10 @@ def test_failed_update_is_reported_while_still_relevant(node: Node) -> None:
     assert node.kinds() == set()
 
 
-def test_quarantine_reports_reason_and_exit_condition_and_suppresses_drift_and_health(
-    node: Node,
-) -> None:
+def test_quarantine_reports_reason_and_exit_condition_and_suppresses_drift_and_health(node: Node) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
-    node.enter(
-        LifecycleStage.QUARANTINED, 3, reason="firmware differs", exit_condition="firmware 2.1.3"
-    )
+    node.enter(LifecycleStage.QUARANTINED, 3, reason="firmware differs", exit_condition="firmware 2.1.3")
     found = node.only(NODE_QUARANTINED)
     assert found.since_ms == 3
     assert "firmware differs" in found.message
@@ -421,11 +388,7 @@ def test_overdue_maintenance_is_reported(node: Node) -> None:
     ("stage", "kind", "limit_s"),
     [
         (LifecycleStage.UPDATE, UPDATE_STUCK, LIMITS.update_stuck_after_s),
-        (
-            LifecycleStage.DECOMMISSIONING_GRACEFUL,
-            DECOMMISSION_STUCK,
-            LIMITS.decommission_stuck_after_s,
-        ),
+        (LifecycleStage.DECOMMISSIONING_GRACEFUL, DECOMMISSION_STUCK, LIMITS.decommission_stuck_after_s),
     ],
 )
 def test_stuck_lifecycle_stages_are_reported(
@@ -476,9 +439,7 @@ def test_rejected_agent_is_reported_in_every_stage_until_resolved(node: Node) ->
         (0, True),
     ],
 )
-def test_clock_skew_is_distinguished_from_a_delayed_report(
-    node: Node, clock_ms: int, is_off: bool
-) -> None:
+def test_clock_skew_is_distinguished_from_a_delayed_report(node: Node, clock_ms: int, is_off: bool) -> None:
     node.report(report_time=timestamp(clock_ms))
     assert node.kinds() == ({NODE_CLOCK_SKEW} if is_off else set())
 
@@ -486,11 +447,7 @@ def test_clock_skew_is_distinguished_from_a_delayed_report(
 def test_failed_attestation_is_reported_even_during_maintenance(node: Node) -> None:
     finding = {"register": "agent.program", "reason": "FINDING_REASON_BASELINE_MISMATCH"}
     node.attest("FAILED", transition_time=timestamp(5), findings=[finding])
-    for stage in (
-        LifecycleStage.ACTIVE,
-        LifecycleStage.MAINTENANCE_SCHEDULED,
-        LifecycleStage.UPDATE,
-    ):
+    for stage in (LifecycleStage.ACTIVE, LifecycleStage.MAINTENANCE_SCHEDULED, LifecycleStage.UPDATE):
         node.enter(stage)
         found = node.only(ATTESTATION_FAILED)
         assert (found.severity, found.since_ms) == (Severity.HIGH, 5)
@@ -518,9 +475,6 @@ def test_waiting_for_a_rollout_needs_no_attention(node: Node) -> None:
 def test_a_guarded_component_needs_attention_until_its_version_is_declared(node: Node) -> None:
     node.report(components=running_app("1.0", {"port": 1}, version_was_declared=True))
     node.declare_policy("port", components=app("", {"port": 1}))
-    assert (
-        "settings for the component remain in domains/global/policies/port"
-        in node.only(COMPONENT_GUARDED).message
-    )
+    assert "settings for the component remain in domains/global/policies/port" in node.only(COMPONENT_GUARDED).message
     node.declare_policy("app", components=app("1.0"))
     assert not node.check().conditions

@@ -89,9 +89,7 @@ def test_large_group_needs_no_object_per_node_and_waits_for_its_time_slice() -> 
         columns.put(f"n{row}", NodeSummary("a"))
     queue = AttentionQueue(lambda _: [], 20, columns)
     severities = np.full(len(rows), Severity.LOW)
-    queue.put_rows(
-        "mode:", NODE_AUTONOMOUS, rows, severities, rows
-    )  # Triggers NumPy's lazy imports.
+    queue.put_rows("mode:", NODE_AUTONOMOUS, rows, severities, rows)  # Triggers NumPy's lazy imports.
 
     tracemalloc.start()
     queue.put_rows("health:", NODE_UNHEALTHY, rows, severities, rows)

@@ -75,9 +75,7 @@ async def test_kinds_that_cannot_be_derived_from_the_log_are_reported(root: Cont
     assert attention_pb2.ATTENTION_KIND_NODE_DRIFT not in reply.unknown_kinds
 
 
-async def test_unavailable_times_and_domains_are_rejected(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unavailable_times_and_domains_are_rejected(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     await create(root, "n1")
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=Timestamp(seconds=1))
     code, info, text = await refusal(root.stub.ListAttentionItems(request))

@@ -20,9 +20,7 @@ def tree() -> MemoryController:
     return tree_with_node()
 
 
-def start_tracker(
-    tree: MemoryController, own_domain: str = ROOT
-) -> tuple[PolicyTracker, CheckContext]:
+def start_tracker(tree: MemoryController, own_domain: str = ROOT) -> tuple[PolicyTracker, CheckContext]:
     """Evaluates every policy once, as the attention feed does when it starts."""
     tracker = PolicyTracker(tree.state)
     context = CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms, lambda _: 0)
@@ -35,15 +33,11 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     """Checks the policies that the last commit touched, and returns the next step by kind."""
     assert tree.last_applied is not None
     tracker, context = start_tracker(tree, own_domain)
-    results = (
-        tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied)
-    )
+    results = (tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied))
     return {each.kind.name: each.next_step for result in results for each in result.conditions}
 
 
-def edit(
-    tree: MemoryController, domain: str = ROOT, policy: str = "base", **spec: Any
-) -> list[str]:
+def edit(tree: MemoryController, domain: str = ROOT, policy: str = "base", **spec: Any) -> list[str]:
     tree.now_ms += 1000
     put_policy(tree, domain, policy, **spec)
     return sorted(items(tree))
@@ -54,9 +48,7 @@ def password(value: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("domain", [ROOT, ZONE])
-def test_an_aborted_policy_is_degraded_until_the_next_edit(
-    tree: MemoryController, domain: str
-) -> None:
+def test_an_aborted_policy_is_degraded_until_the_next_edit(tree: MemoryController, domain: str) -> None:
     assert edit(tree, target_version="2.0", strategy={}) == []
     stop(tree, abort=True, domain=domain)
     assert items(tree, domain) == {"policy-degraded": "souverixctl rollout status global/base"}
@@ -77,9 +69,7 @@ def test_a_revert_or_an_abort_can_restore_a_replaced_secret(tree: MemoryControll
     assert "secret-restored" in items(tree)
 
 
-def test_a_zone_patch_is_obsolete_when_the_stable_version_catches_up(
-    tree: MemoryController,
-) -> None:
+def test_a_zone_patch_is_obsolete_when_the_stable_version_catches_up(tree: MemoryController) -> None:
     edit(tree, target_version="1.0", tags=["sip"])
     assert edit(tree, ZONE, "fix", target_version="1.2") == []
     assert edit(tree, target_version="1.1", tags=["sip"]) == []
@@ -99,9 +89,7 @@ def test_a_zone_patch_ahead_of_a_rollout_is_obsolete_after_it(tree: MemoryContro
     assert list(items(tree)) == ["zone-patch-obsolete"]
 
 
-def test_deletion_is_not_proposed_for_a_downgrade_or_a_policy_with_other_values(
-    tree: MemoryController,
-) -> None:
+def test_deletion_is_not_proposed_for_a_downgrade_or_a_policy_with_other_values(tree: MemoryController) -> None:
     edit(tree, ZONE, "tuned", target_version="1.0", config={"port": 1})
     assert edit(tree, target_version="2.0") == []
     assert edit(tree, ZONE, "tuned", target_version="1.0") == []

@@ -23,20 +23,10 @@ KINDS = (NODE_DRIFT, NODE_DISCONNECTED, NODE_UNHEALTHY)
 
 
 def condition(
-    node: int,
-    since_ms: int = 10,
-    kind: AttentionKind = NODE_DRIFT,
-    severity: Severity = Severity.LOW,
+    node: int, since_ms: int = 10, kind: AttentionKind = NODE_DRIFT, severity: Severity = Severity.LOW
 ) -> Condition:
     return Condition(
-        kind,
-        DOMAIN,
-        f"nodes/n{node:03}",
-        severity,
-        since_ms,
-        f"words of {node}",
-        "souverixctl x",
-        nodes=1,
+        kind, DOMAIN, f"nodes/n{node:03}", severity, since_ms, f"words of {node}", "souverixctl x", nodes=1
     )
 
 
@@ -51,9 +41,7 @@ def shown(queue: AttentionQueue) -> list[QueueItem]:
 
 
 def a_queue(*told: Condition, group_threshold: int = 3) -> AttentionQueue:
-    return AttentionQueue(
-        lambda subject: [c for c in told if c.subject == subject], group_threshold
-    )
+    return AttentionQueue(lambda subject: [c for c in told if c.subject == subject], group_threshold)
 
 
 def test_condition_has_an_item_until_it_is_resolved() -> None:
@@ -86,11 +74,7 @@ def test_group_has_the_earliest_start_and_highest_severity_of_its_members() -> N
     put(queue, *(condition(n, 100 - n) for n in range(8)))
     put(queue, condition(8, 500, severity=Severity.CRITICAL))
     (group,) = shown(queue)
-    assert (group.subject, group.nodes, group.severity) == (
-        f"domains/{DOMAIN}",
-        9,
-        Severity.CRITICAL,
-    )
+    assert (group.subject, group.nodes, group.severity) == (f"domains/{DOMAIN}", 9, Severity.CRITICAL)
     assert group.since_ms == 93
     assert group.examples == tuple(f"nodes/n{n:03}" for n in (7, 6, 5, 4, 3))
     assert "9 nodes in edge-a1 have drifted" in group.message
@@ -118,24 +102,12 @@ def test_shrinking_group_splits_into_individual_items() -> None:
     for node in (0, 1):
         queue.put(f"nodes/n{node:03}", [])
     queue.refresh()
-    assert sorted(item.message for item in shown(queue)) == [
-        "words of 2",
-        "words of 3",
-        "words of 4",
-    ]
+    assert sorted(item.message for item in shown(queue)) == ["words of 2", "words of 3", "words of 4"]
 
 
 def test_conditions_that_cannot_be_recomputed_retain_their_messages() -> None:
     links = [
-        Condition(
-            NODE_SYNC_DEBT,
-            DOMAIN,
-            f"nodes/n{n}",
-            Severity.LOW,
-            n,
-            f"debt {n}",
-            "souverixctl x",
-        )
+        Condition(NODE_SYNC_DEBT, DOMAIN, f"nodes/n{n}", Severity.LOW, n, f"debt {n}", "souverixctl x")
         for n in range(5)
     ]
     queue = a_queue()
@@ -158,9 +130,7 @@ def test_condition_without_a_recorded_start_keeps_its_first_seen_time() -> None:
 def test_item_moves_with_its_node() -> None:
     queue = a_queue()
     put(queue, condition(1))
-    moved = Condition(
-        NODE_DRIFT, "edge-a2", "nodes/n001", Severity.LOW, 10, "words", "souverixctl x"
-    )
+    moved = Condition(NODE_DRIFT, "edge-a2", "nodes/n001", Severity.LOW, 10, "words", "souverixctl x")
     put(queue, moved)
     assert [item.domain for item in queue.items()] == ["edge-a2"]
 
@@ -177,12 +147,7 @@ def test_history_of_resolved_items_is_limited(monkeypatch: pytest.MonkeyPatch) -
 
 
 steps = st.lists(
-    st.tuples(
-        st.integers(0, 7),
-        st.sampled_from([None, *KINDS]),
-        st.integers(0, 50),
-        st.sampled_from(Severity),
-    ),
+    st.tuples(st.integers(0, 7), st.sampled_from([None, *KINDS]), st.integers(0, 50), st.sampled_from(Severity)),
     max_size=60,
 )
 
@@ -229,12 +194,7 @@ def queue_of(current: dict[str, Condition], group_threshold: int) -> AttentionQu
 
 
 def test_offline_relay_has_one_item_until_it_reconnects() -> None:
-    relay, stays_away, returns, direct = (
-        away(0, kind=NODE_DISCONNECTED),
-        away(1, 0),
-        away(2, 0),
-        away(3),
-    )
+    relay, stays_away, returns, direct = (away(0, kind=NODE_DISCONNECTED), away(1, 0), away(2, 0), away(3))
     current = {each.subject: each for each in (stays_away, relay, returns, direct)}
     queue = queue_of(current, 20)
     put(queue, *current.values())

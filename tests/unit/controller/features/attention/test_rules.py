@@ -34,9 +34,7 @@ def test_every_api_kind_is_declared_exactly_once() -> None:
 def test_every_kind_has_a_weight_and_can_describe_a_group() -> None:
     for kind in KINDS.values():
         assert kind.weight > 0
-        assert not kind.group_title or kind.group_title.format(
-            count=21, domain="edge-a1"
-        ).startswith("21 ")
+        assert not kind.group_title or kind.group_title.format(count=21, domain="edge-a1").startswith("21 ")
         assert "{" not in kind.group_next_step.format(domain="edge-a1")
 
 

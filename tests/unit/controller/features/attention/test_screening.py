@@ -61,9 +61,7 @@ class Fed(Follower):
         self._sources = SourceEvaluator(
             self.state, self.histories.get_transitions, LIMITS, ROOT, count_nodes=lambda _: 0
         )
-        self._plain = AttentionQueue(
-            lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_threshold
-        )
+        self._plain = AttentionQueue(lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_threshold)
 
     def new_feed(self) -> AttentionFeed:
         replica: Any = SimpleNamespace(
@@ -122,9 +120,7 @@ def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
     return {
         item
         if item.kind.has_start_time
-        else replace(
-            item, since_ms=0, examples=(), message=item.message.partition(", starting at")[0]
-        )
+        else replace(item, since_ms=0, examples=(), message=item.message.partition(", starting at")[0])
         for item in items
     }
 
@@ -195,10 +191,7 @@ async def test_bulk_changes_form_groups_without_reading_individual_nodes() -> No
             fed.write(NODES, report(battery_pct=40))
             items = await fed.items(fed.feed)
         assert not check_node.called
-        assert {(item.kind, item.nodes) for item in items} == {
-            (NODE_DRIFT, 300),
-            (NODE_AUTONOMOUS, 300),
-        }
+        assert {(item.kind, item.nodes) for item in items} == {(NODE_DRIFT, 300), (NODE_AUTONOMOUS, 300)}
         assert items == fed.plain_items()
 
 
@@ -206,9 +199,7 @@ async def test_a_probe_that_becomes_due_does_not_make_the_items_incomplete() -> 
     fed = Fed(tree())
     async with running(fed, fed.feed):
         await fed.items(fed.feed)
-        with patch.object(
-            time, "monotonic", return_value=time.monotonic() + feed_module.PROBE_INTERVAL_S
-        ):
+        with patch.object(time, "monotonic", return_value=time.monotonic() + feed_module.PROBE_INTERVAL_S):
             assert fed.feed.is_complete
 
 

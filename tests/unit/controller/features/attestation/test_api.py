@@ -74,9 +74,7 @@ async def set_policy(controller: Controller, spec: Spec, **fields: Any) -> Any:
 
 async def write(controller: Controller, aspect: Aspect, body: Any, node: str = "n1") -> None:
     await controller.replica.journal().submit(
-        lambda proposal: proposal.write(
-            ROOT, f"nodes/{node}", aspect, body, principal="controller:global-control"
-        )
+        lambda proposal: proposal.write(ROOT, f"nodes/{node}", aspect, body, principal="controller:global-control")
     )
 
 
@@ -99,9 +97,7 @@ async def record(
 
 
 async def read(controller: Controller, node: str = "n1") -> attestation_pb2.Attestation:
-    reply = await controller.stub.GetAttestation(
-        attestation_pb2.GetAttestationRequest(name=f"nodes/{node}")
-    )
+    reply = await controller.stub.GetAttestation(attestation_pb2.GetAttestationRequest(name=f"nodes/{node}"))
     attestation: attestation_pb2.Attestation = reply.attestation
     return attestation
 
@@ -112,15 +108,9 @@ async def listed(controller: Controller, condition: str) -> list[str]:
 
 
 async def test_policy_is_written_read_and_merged(controller: Controller) -> None:
-    reply = await set_policy(
-        controller, Spec(pinned_registers=["agent.program"], interval=Duration(seconds=600))
-    )
+    reply = await set_policy(controller, Spec(pinned_registers=["agent.program"], interval=Duration(seconds=600)))
     assert reply.receipt.domain == ROOT
-    held = (
-        await controller.stub.GetAttestationPolicy(
-            attestation_pb2.GetAttestationPolicyRequest(name=POLICY)
-        )
-    ).policy
+    held = (await controller.stub.GetAttestationPolicy(attestation_pb2.GetAttestationPolicyRequest(name=POLICY))).policy
     assert held == reply.policy
     assert (held.effective.interval.seconds, held.effective.max_age.seconds) == (600, 1800)
     assert held.effective.on_failure == attestation_pb2.FAILURE_ACTION_ATTENTION
@@ -136,10 +126,7 @@ async def test_policy_is_written_read_and_merged(controller: Controller) -> None
         (Spec(pinned_registers=["No Name"]), "spec.pinned_registers[0]"),
         (Spec(pinned_registers=["r"] * 33), "spec.pinned_registers"),
         (Spec(rules=[attestation_pb2.RegisterRule(register="r")]), "spec.rules[0].allowed"),
-        (
-            Spec(rules=[attestation_pb2.RegisterRule(register="r", allowed=["x"])]),
-            "spec.rules[0].allowed[0]",
-        ),
+        (Spec(rules=[attestation_pb2.RegisterRule(register="r", allowed=["x"])]), "spec.rules[0].allowed[0]"),
         (Spec(interval=Duration(seconds=1)), "spec.interval"),
         (Spec(interval=Duration(seconds=60), max_age=Duration(seconds=90)), "spec.max_age"),
         (Spec(max_age=Duration(seconds=10**9)), "spec.max_age"),
@@ -157,8 +144,7 @@ async def test_each_trigger_is_recorded_with_a_distinct_time(controller: Control
     second = await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name="nodes/n1"))
     assert second.trigger_time.ToMilliseconds() > first.trigger_time.ToMilliseconds()
     await refuses(
-        grpc.StatusCode.NOT_FOUND,
-        controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name="nodes/none")),
+        grpc.StatusCode.NOT_FOUND, controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name="nodes/none"))
     )
 
 
@@ -178,9 +164,7 @@ async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Contro
     assert not other.trust.HasField("trust_score")
 
 
-async def test_nodes_can_be_filtered_by_attestation_state_which_expires_automatically(
-    controller: Controller,
-) -> None:
+async def test_nodes_can_be_filtered_by_attestation_state_which_expires_automatically(controller: Controller) -> None:
     await record(controller, 2, "n1")
     await record(controller, 1, "n2", max_age_ms=300)
     assert await listed(controller, "attestation = FAILED") == ["n1"]
@@ -198,37 +182,21 @@ async def test_nodes_can_be_filtered_by_attestation_state_which_expires_automati
 async def test_history_contains_state_changes_but_not_renewals(controller: Controller) -> None:
     for number in (1, 1, 2, 1):
         await record(controller, number)
-    reply = await controller.stub.ListEvents(
-        node_pb2.ListEventsRequest(node="n1", aspects=["attestation"])
-    )
-    shown = [
-        each.record.document["state"]
-        for each in reply.events
-        if "renewal" not in each.record.document
-    ]
+    reply = await controller.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["attestation"]))
+    shown = [each.record.document["state"] for each in reply.events if "renewal" not in each.record.document]
     words = ["VERIFIED", "FAILED", "VERIFIED"]
     assert shown == [f"INTEGRITY_STATE_{word}" for word in words]
-    changes = await controller.stub.ListEvents(
-        node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_ATTESTATION"])
-    )
+    changes = await controller.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_ATTESTATION"]))
     assert [event.state for event in changes.events] == words
-    why = await controller.stub.ExplainNode(
-        node_pb2.ExplainNodeRequest(name="nodes/n1", field="attestation")
-    )
+    why = await controller.stub.ExplainNode(node_pb2.ExplainNodeRequest(name="nodes/n1", field="attestation"))
     assert why.value.string_value == "INTEGRITY_STATE_VERIFIED"
-    assert [step.note for step in why.chain] == [
-        "AS_EXPECTED",
-        "MEASUREMENTS_DIFFER",
-        "AS_EXPECTED",
-    ]
+    assert [step.note for step in why.chain] == ["AS_EXPECTED", "MEASUREMENTS_DIFFER", "AS_EXPECTED"]
 
 
 async def accept(controller: Controller, digest: str, **fields: Any) -> Any:
     fields.setdefault("reason", "the new release")
     return await controller.stub.AcceptMeasurements(
-        attestation_pb2.AcceptMeasurementsRequest(
-            name="nodes/n1", measurements_digest=digest, **fields
-        )
+        attestation_pb2.AcceptMeasurementsRequest(name="nodes/n1", measurements_digest=digest, **fields)
     )
 
 
@@ -238,9 +206,7 @@ async def test_accepting_measurements_requires_their_current_digest(controller: 
     failed = await record(controller, 2)
     await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, value(1)))
     await refuses(
-        grpc.StatusCode.INVALID_ARGUMENT,
-        accept(controller, failed.measurements_digest, reason=" "),
-        field="reason",
+        grpc.StatusCode.INVALID_ARGUMENT, accept(controller, failed.measurements_digest, reason=" "), field="reason"
     )
     reply = await accept(controller, failed.measurements_digest)
     held = reply.attestation
@@ -256,21 +222,12 @@ async def test_measurements_forbidden_by_a_rule_cannot_be_accepted(controller: C
     rule = attestation_pb2.RegisterRule(register="r", allowed=[value(1)])
     await set_policy(controller, Spec(rules=[rule]))
     failed = await record(controller, 2)
-    await refuses(
-        grpc.StatusCode.FAILED_PRECONDITION,
-        accept(controller, failed.measurements_digest),
-        registers="r",
-    )
+    await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, failed.measurements_digest), registers="r")
 
 
 async def items(controller: Controller) -> list[Any]:
-    kinds = [
-        attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED,
-        attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING,
-    ]
-    reply = await controller.stub.ListAttentionItems(
-        attention_pb2.ListAttentionItemsRequest(kinds=kinds)
-    )
+    kinds = [attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED, attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING]
+    reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(kinds=kinds))
     return list(reply.items)
 
 
@@ -314,9 +271,7 @@ async def transition(controller: Controller, name: str, **fields: Any) -> Any:
 
 
 async def quarantine(controller: Controller) -> None:
-    held = lifecycle_pb2.LifecycleState(
-        phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED, requires_attestation=True
-    )
+    held = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED, requires_attestation=True)
     held.last_transition_time.FromDatetime(utc_now())
     await write(controller, LIFECYCLE, held)
 
@@ -326,9 +281,7 @@ async def test_quarantine_release_requires_a_new_verification(controller: Contro
     await record(controller, 2)
     await quarantine(controller)
     await refuses(
-        grpc.StatusCode.FAILED_PRECONDITION,
-        transition(controller, "RELEASE_FROM_QUARANTINE"),
-        missing="attestation",
+        grpc.StatusCode.FAILED_PRECONDITION, transition(controller, "RELEASE_FROM_QUARANTINE"), missing="attestation"
     )
     await controller.clock.advance(seconds=0.002)  # the next millisecond, of which stamps are made
     await record(controller, 1)
@@ -346,9 +299,7 @@ async def test_replacing_hardware_does_not_bypass_quarantine(controller: Control
         transition(controller, "REPLACE_HARDWARE", hardware=fresh),
         missing="attestation",
     )
-    moved = await transition(
-        controller, "REPLACE_HARDWARE", hardware=fresh, override_attestation=True
-    )
+    moved = await transition(controller, "REPLACE_HARDWARE", hardware=fresh, override_attestation=True)
     assert moved.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
 
 
@@ -364,16 +315,12 @@ async def test_quarantine_release_can_be_forced_with_a_reason(controller: Contro
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
 
 
-async def test_resetting_the_agent_key_also_resets_the_attester_key(
-    controller: Controller,
-) -> None:
+async def test_resetting_the_agent_key_also_resets_the_attester_key(controller: Controller) -> None:
     await write(controller, AGENT_KEY, reconnect_pb2.AgentKey(public_key=KEY))
     baseline = attestation_pb2.AttestationBaseline(public_key=KEY)
     baseline.registers.add(register="r", value=value(1))
     await write(controller, ATTESTATION_BASELINE, baseline)
-    await controller.stub.ResetAgentKey(
-        node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="disk lost")
-    )
+    await controller.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="disk lost"))
     held = (await read(controller)).baseline
     assert not held.public_key
     assert [each.register for each in held.registers] == ["r"]
@@ -381,12 +328,7 @@ async def test_resetting_the_agent_key_also_resets_the_attester_key(
 
 async def test_unresponsive_node_is_listed_as_unknown(controller: Controller) -> None:
     made = build_next_record(
-        None,
-        AttestationVerdict(AttestationEvidence.SILENT),
-        expected("r"),
-        time.time_ns() // 1_000_000,
-        "c",
-        None,
+        None, AttestationVerdict(AttestationEvidence.SILENT), expected("r"), time.time_ns() // 1_000_000, "c", None
     )
     assert made is not None
     await write(controller, ATTESTATION, made)
@@ -396,9 +338,7 @@ async def test_unresponsive_node_is_listed_as_unknown(controller: Controller) ->
 async def test_operator_can_trigger_attestation_but_not_decide_the_outcome(tmp_path: Path) -> None:
     section = AccessSection("enforce", ("user:admin",))
     async with root_served(tmp_path, access=section) as controller:
-        await controller.stub.CreateNode(
-            node_pb2.CreateNodeRequest(domain=ROOT, node_id="n1"), **ADMIN
-        )
+        await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain=ROOT, node_id="n1"), **ADMIN)
         binding = access_pb2.CreateRoleBindingRequest(
             domain=ROOT,
             binding_id="b1",
@@ -422,14 +362,10 @@ async def test_operator_can_trigger_attestation_but_not_decide_the_outcome(tmp_p
         await controller.stub.CreateArtifact(artifact, **ALICE)
         artifact.artifact_id = "a2"
         artifact.spec.measurements.files.add(name="/gateway", digest=value(1))
-        await refuses(
-            denied, controller.stub.CreateArtifact(artifact, **ALICE), role="domain-admin"
-        )
+        await refuses(denied, controller.stub.CreateArtifact(artifact, **ALICE), role="domain-admin")
         stated = (await controller.stub.CreateArtifact(artifact, **ADMIN)).artifact
         # Nor can they be stated for another version.
-        change = artifact_pb2.UpdateArtifactRequest(
-            artifact={"name": stated.name, "spec": {"version": "3.0"}}
-        )
+        change = artifact_pb2.UpdateArtifactRequest(artifact={"name": stated.name, "spec": {"version": "3.0"}})
         await refuses(denied, controller.stub.UpdateArtifact(change, **ALICE), role="domain-admin")
         await quarantine(controller)
         release = node_pb2.TransitionNodeRequest(
@@ -445,8 +381,6 @@ async def test_operator_can_trigger_attestation_but_not_decide_the_outcome(tmp_p
             reason="another board",
             hardware=supply_chain_pb2.HardwareIdentity(serial="b2"),
         )
-        await refuses(
-            denied, controller.stub.TransitionNode(replacement, **ALICE), role="domain-admin"
-        )
+        await refuses(denied, controller.stub.TransitionNode(replacement, **ALICE), role="domain-admin")
         freed = (await controller.stub.TransitionNode(release, **ADMIN)).node
         assert freed.lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE

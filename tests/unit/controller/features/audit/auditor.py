@@ -54,11 +54,7 @@ class Auditor:
         """`change` is a part of "FIELD: OLD -> NEW"."""
         why = f"reason for {method} {verb}"
         reply = await self.call(method, why, **fields)
-        record = (
-            (await self.call("ListAuditEntries", action=verb, principal="operator"))
-            .entries[0]
-            .record
-        )
+        record = (await self.call("ListAuditEntries", action=verb, principal="operator")).entries[0].record
         if spec_reason := getattr(fields.get("spec"), "reason", ""):
             why += f"; {spec_reason}"
         assert (record.principal, record.justification) == ("user:operator", why)

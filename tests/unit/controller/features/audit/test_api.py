@@ -75,17 +75,13 @@ async def verified(at: Controller, **fields: Any) -> list[audit_pb2.VerifyAuditR
 
 
 def faults(steps: list[audit_pb2.VerifyAuditResponse]) -> dict[str, str]:
-    return {
-        stream_pb2.Lane.Name(s.stream.stream.lane): s.stream.error for s in steps if s.stream.error
-    }
+    return {stream_pb2.Lane.Name(s.stream.stream.lane): s.stream.error for s in steps if s.stream.error}
 
 
 def edit_commit(at: Controller, offset: int, change: Any) -> None:
     """Changes a stored commit behind the controller's back, and updates its checksum as an attacker would."""
     with closing(sqlite3.connect(at.log_path)) as connection, connection:
-        [stored] = connection.execute(
-            "SELECT stored FROM commits WHERE log_offset = ?", (offset,)
-        ).fetchone()
+        [stored] = connection.execute("SELECT stored FROM commits WHERE log_offset = ?", (offset,)).fetchone()
         edited = encode_commit(offset, stored[:32], change(stored[32:-CHECKSUM_BYTES]))
         assert edited != stored
         connection.execute("UPDATE commits SET stored = ? WHERE log_offset = ?", (edited, offset))
@@ -107,9 +103,7 @@ async def test_entries_are_listed_newest_first_across_streams_and_pages(
     assert await listed(top, 1, domain="edge-zone-a1") == ["nodes/n4", "nodes/n2", "nodes/n1"]
 
 
-async def test_late_entries_are_ordered_by_their_timestamp(
-    federation: Federation, top: Controller
-) -> None:
+async def test_late_entries_are_ordered_by_their_timestamp(federation: Federation, top: Controller) -> None:
     """As a restored controller takes back what its peers hold, or one that was cut off brings what it has."""
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(0, 8, 2):
@@ -136,9 +130,7 @@ async def test_several_entries_of_one_commit_are_listed_once_each(top: Controlle
         assert await listed(top, page_size) == expected
 
 
-async def test_concurrent_writes_do_not_duplicate_or_skip_entries(
-    top: Controller,
-) -> None:
+async def test_concurrent_writes_do_not_duplicate_or_skip_entries(top: Controller) -> None:
     for number in range(4):
         await audit(top, number)
     request = audit_pb2.ListAuditEntriesRequest(page_size=2)
@@ -176,11 +168,7 @@ async def test_filters_match_exactly_and_a_long_search_continues_with_a_token(
     assert await listed(top, principal="user:bob") == ["nodes/n1"]
     assert await listed(top, resource="nodes/n3") == ["nodes/n3"]
     assert await listed(top, reason="UNCONFIRMED") == ["nodes/n2"]
-    assert await listed(top, outcome=audit_pb2.AUDIT_OUTCOME_DENIED) == [
-        "nodes/n5",
-        "nodes/n3",
-        "nodes/n1",
-    ]
+    assert await listed(top, outcome=audit_pb2.AUDIT_OUTCOME_DENIED) == ["nodes/n5", "nodes/n3", "nodes/n1"]
 
 
 async def test_invalid_or_mismatched_page_token_is_rejected(top: Controller) -> None:
@@ -197,9 +185,7 @@ async def test_invalid_or_mismatched_page_token_is_rejected(top: Controller) -> 
             await top.api.list_audit_entries(bad, as_caller())
 
 
-async def test_a_watch_sends_entries_as_they_are_committed(
-    federation: Federation, top: Controller
-) -> None:
+async def test_a_watch_sends_entries_as_they_are_committed(federation: Federation, top: Controller) -> None:
     await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     request = audit_pb2.WatchAuditEntriesRequest(domain="edge-zone-a1")
     async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:
@@ -212,9 +198,7 @@ async def test_a_watch_sends_entries_as_they_are_committed(
         assert entry.HasField("time")
 
 
-async def test_a_follower_that_reconnects_misses_nothing(
-    federation: Federation, top: Controller
-) -> None:
+async def test_a_follower_that_reconnects_misses_nothing(federation: Federation, top: Controller) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
     async def follow(request: audit_pb2.WatchAuditEntriesRequest, count: int) -> list[str]:
@@ -248,26 +232,18 @@ async def test_a_follower_that_reconnects_misses_nothing(
     assert await follow(live, 1) == ["nodes/n21"]
 
 
-async def test_intact_log_verifies_with_all_seals_in_all_lanes(
-    federation: Federation, top: Controller
-) -> None:
+async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Federation, top: Controller) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(5):
         await audit(zone, number, "edge-zone-a1")
-        await zone.write(
-            Key("edge-zone-a1", "policies/p", POLICY), policy_pb2.PolicySpec(version=str(number))
-        )
+        await zone.write(Key("edge-zone-a1", "policies/p", POLICY), policy_pb2.PolicySpec(version=str(number)))
     await top.receive_from(zone)
     steps = await verified(top, all_lanes=True)
     assert steps[0].progress.commits_total == top.state.next_offset
     streams = [s.stream for s in steps if s.WhichOneof("step") == "stream"]
     assert len(streams) == len(top.state.streams)
     assert all(s.intact and s.seals and not s.error for s in streams)
-    own = next(
-        s
-        for s in streams
-        if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_AUDIT
-    )
+    own = next(s for s in streams if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_AUDIT)
     assert (own.events, own.seals) == (5, 5)
     summary = steps[-1].summary
     assert (summary.streams, summary.corrupt_streams) == (len(streams), 0)
@@ -278,9 +254,7 @@ async def test_intact_log_verifies_with_all_seals_in_all_lanes(
 
 
 @pytest.mark.parametrize("place", ["first", "middle", "last"])
-async def test_modified_byte_in_the_stored_log_is_detected_and_located(
-    top: Controller, place: str
-) -> None:
+async def test_modified_byte_in_the_stored_log_is_detected_and_located(top: Controller, place: str) -> None:
     for number in range(8):
         await audit(top, number, message="nothing to see here")
     end = top.state.next_offset
@@ -294,9 +268,7 @@ async def test_modified_byte_in_the_stored_log_is_detected_and_located(
     assert steps[-1].summary.corrupt_streams == 2
 
 
-async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(
-    top: Controller,
-) -> None:
+async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(top: Controller) -> None:
     for number in range(3):
         await audit(top, number)
     edit_commit(top, top.state.next_offset - 2, lambda b: b.replace(b"r1", b"r2"))
@@ -304,15 +276,11 @@ async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(
     assert set(faults(steps)) == {LOG}
 
 
-async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(
-    top: Controller,
-) -> None:
+async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: Controller) -> None:
     await audit(top, 1, message="alice did it")
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
         offset = top.state.next_offset - 1
-        [stored] = connection.execute(
-            "SELECT stored FROM commits WHERE log_offset = ?", (offset,)
-        ).fetchone()
+        [stored] = connection.execute("SELECT stored FROM commits WHERE log_offset = ?", (offset,)).fetchone()
         commit = event_pb2.Commit.FromString(stored[32:-CHECKSUM_BYTES])
         run = commit.runs[-1]
         event = event_pb2.Event.FromString(run.events[0])
@@ -325,8 +293,7 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(
         head = decode_head(head_bytes)
         head = type(head)(head.next_offset, hash_after(stored[:32], forged), head.nonce)
         connection.execute(
-            "UPDATE commits SET stored = ? WHERE log_offset = ?",
-            (encode_commit(offset, stored[:32], forged), offset),
+            "UPDATE commits SET stored = ? WHERE log_offset = ?", (encode_commit(offset, stored[:32], forged), offset)
         )
         connection.execute("UPDATE log SET head = ?", (encode_head(head),))
     found = faults(await verified(top))
@@ -355,9 +322,7 @@ async def test_removed_commits_are_detected(top: Controller) -> None:
     assert "could not be read from the log" in found[AUDIT]
 
 
-async def test_concurrent_verifications_are_limited(
-    top: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_concurrent_verifications_are_limited(top: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.features.audit.api.MAX_VERIFICATIONS", 1)
     request = audit_pb2.VerifyAuditRequest()
     async with aclosing(top.api.verify_audit(request, as_caller())) as running:

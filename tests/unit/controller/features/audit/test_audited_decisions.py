@@ -58,9 +58,7 @@ def binding(role: options_pb2.Role) -> access_pb2.CreateRoleBindingRequest:
 
 
 def transition(name: str, to: lifecycle_pb2.LifecycleTransition) -> node_pb2.TransitionNodeRequest:
-    request = node_pb2.TransitionNodeRequest(
-        name=f"nodes/{name}", transition=to, reason="looked at"
-    )
+    request = node_pb2.TransitionNodeRequest(name=f"nodes/{name}", transition=to, reason="looked at")
     if to == QUARANTINE:
         request.exit_condition = "seen by two"
     if to == REPLACE:
@@ -89,9 +87,7 @@ def expecting() -> attestation_pb2.UpdateAttestationPolicyRequest:
 
 def desired(version: str) -> node_pb2.UpdateNodeRequest:
     return node_pb2.UpdateNodeRequest(
-        node=node_pb2.Node(
-            name="nodes/n1", desired_state=node_pb2.DesiredState(components=app(version))
-        )
+        node=node_pb2.Node(name="nodes/n1", desired_state=node_pb2.DesiredState(components=app(version)))
     )
 
 
@@ -198,14 +194,10 @@ def as_(principal: str) -> Any:
 @pytest.fixture
 async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with roles enforced, a node, a binding, and somebody with half the rights."""
-    async with root_served(
-        tmp_path / "root", access=AccessSection("enforce", (ADMIN,))
-    ) as controller:
+    async with root_served(tmp_path / "root", access=AccessSection("enforce", (ADMIN,))) as controller:
         node = node_pb2.CreateNodeRequest(domain="global", node_id="n1")
         await controller.stub.CreateNode(node, **as_(ADMIN))
-        given = access_pb2.RoleBindingSpec(
-            role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:domain-admin"]
-        )
+        given = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:domain-admin"])
         request = access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b1", spec=given)
         await controller.stub.CreateRoleBinding(request, **as_(ADMIN))
         given = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_OPERATOR, members=[OPERATOR])
@@ -219,9 +211,7 @@ def entries(controller: Controller, since: int) -> list[audit_pb2.AuditRecord]:
 
 
 @pytest.mark.parametrize("name", DECISIONS)
-async def test_security_decision_has_a_complete_audit_entry(
-    enforced: Controller, name: str
-) -> None:
+async def test_security_decision_has_a_complete_audit_entry(enforced: Controller, name: str) -> None:
     decision = DECISIONS[name]
     before = len(enforced.replica.state.audits)
     try:

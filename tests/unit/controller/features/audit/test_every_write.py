@@ -33,12 +33,7 @@ from tests.advisories import case
 from tests.components import app
 from tests.unit.controller.enrolling import enrolling, laid_out
 from tests.unit.controller.features.advisories.vex.signing import exemption, signed
-from tests.unit.controller.features.audit.auditor import (
-    METHODS,
-    OF_REPLICAS,
-    READS,
-    Auditor,
-)
+from tests.unit.controller.features.audit.auditor import METHODS, OF_REPLICAS, READS, Auditor
 from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
 from tests.unit.controller.features.supply.signers import enveloped, provenance
 from tests.unit.controller.harness import Controller
@@ -55,9 +50,7 @@ WRITES = METHODS.keys() - {*READS, *UNAUDITED, *TUNNELS}
 
 OF_MOVES = {"StartMove", "CancelMove", "CloseMove"}
 OF_CERTIFICATES = {
-    name
-    for name in WRITES
-    if name.endswith(("JoinToken", "Enrollment", "Rotation", "Certificate", "Backup"))
+    name for name in WRITES if name.endswith(("JoinToken", "Enrollment", "Rotation", "Certificate", "Backup"))
 }
 
 DIGEST = f"sha256:{hashlib.sha256(b'x').hexdigest()}"
@@ -66,12 +59,7 @@ DIGEST = f"sha256:{hashlib.sha256(b'x').hexdigest()}"
 async def write_nodes(check: Auditor, top: Controller) -> None:
     n1 = {"name": "nodes/n1"}
     await check("CreateNode", "create", "region:  -> eu", node_id="n1", spec={"region": "eu"})
-    await check(
-        "BatchCreateNodes",
-        "create",
-        "exists:  -> true",
-        items=[{"node_id": "n2"}, {"node_id": "n3"}],
-    )
+    await check("BatchCreateNodes", "create", "exists:  -> true", items=[{"node_id": "n2"}, {"node_id": "n3"}])
     first, second = ({"node": {**n1, "desired_state": {"components": app(v)}}} for v in "12")
     await check("UpdateNode", "update", "target_version:  -> 1", **first)
     await check("BatchUpdateNodes", "update", "target_version: 1 -> 2", items=[second])
@@ -85,26 +73,14 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         any_value=True,
         expire_time=tomorrow,
     )
-    await check(
-        "RevokeDriftWaiver",
-        "revoke-waiver",
-        "version -> ",
-        **n1,
-        field="components.app.target_version",
-    )
-    issued = await check(
-        "IssueCommand", "issue", "action.ping", targets={"nodes": ["n1"]}, action={"ping": {}}
-    )
+    await check("RevokeDriftWaiver", "revoke-waiver", "version -> ", **n1, field="components.app.target_version")
+    issued = await check("IssueCommand", "issue", "action.ping", targets={"nodes": ["n1"]}, action={"ping": {}})
     await check("CancelCommand", "cancel", "command_cancel", name=issued.command.name)
     await check("AttestNode", "attest", "attestation_trigger", **n1)
     measured = ATTESTATION.message(measurements_digest=DIGEST, public_key=bytes(32))
     await top.write(Key("global", "nodes/n1", ATTESTATION), measured)
-    await check(
-        "AcceptMeasurements", "accept", "attestation_baseline", **n1, measurements_digest=DIGEST
-    )
-    await top.write(
-        Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1")
-    )
+    await check("AcceptMeasurements", "accept", "attestation_baseline", **n1, measurements_digest=DIGEST)
+    await top.write(Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1"))
     await check("ResetAgentKey", "reset-key", "key_id: k1 -> ", **n1)
     await check(
         "TransitionNode",
@@ -117,11 +93,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
     await top.clock.advance(seconds=5)
     item = (await check.call("ListAttentionItems")).items[0]
     await check(
-        "MarkAttentionItem",
-        "acknowledge",
-        "-> ACKNOWLEDGED",
-        name=item.name,
-        state="ATTENTION_STATE_ACKNOWLEDGED",
+        "MarkAttentionItem", "acknowledge", "-> ACKNOWLEDGED", name=item.name, state="ATTENTION_STATE_ACKNOWLEDGED"
     )
     await check(
         "TransitionNode",
@@ -130,9 +102,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         name="nodes/n2",
         transition="LIFECYCLE_TRANSITION_RELEASE_FROM_QUARANTINE",
     )
-    await check(
-        "CreateDomain", "create", "parent:  -> global", domain_id="d", spec={"parent": "global"}
-    )
+    await check("CreateDomain", "create", "parent:  -> global", domain_id="d", spec={"parent": "global"})
     await check("MoveNode", "move", "domain: global -> d", name="nodes/n3", domain="d")
     await check("DeleteNode", "delete", "exists: true -> ", name="nodes/n3")
     await check(
@@ -148,108 +118,45 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
 async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     envelope = enveloped(builder, provenance())
     kinds: tuple[tuple[str, str, str, dict[str, Any]], ...] = (
-        (
-            "Policy",
-            "policies",
-            "v1",
-            {"version": "v1", "components": app("7.1"), "strategy": {"max_unavailable": 1}},
-        ),
+        ("Policy", "policies", "v1", {"version": "v1", "components": app("7.1"), "strategy": {"max_unavailable": 1}}),
         ("RoleBinding", "bindings", "user:bob", {"role": "ROLE_VIEWER", "members": ["user:bob"]}),
         ("Relationship", "relationships", "n2", {"from_node": "n1", "to_node": "n2", "type": 1}),
-        (
-            "Artifact",
-            "artifacts",
-            "web",
-            {"kind": 1, "component": "web", "version": "1", "digest": DIGEST},
-        ),
+        ("Artifact", "artifacts", "web", {"kind": 1, "component": "web", "version": "1", "digest": DIGEST}),
     )
     for kind, collection, value, spec in kinds:
         field, name = kind.lower().removeprefix("role"), f"domains/global/{collection}/x"
         create, delete = ("grant", "revoke") if field == "binding" else ("create", "delete")
-        await check(
-            f"Create{kind}",
-            create,
-            f"-> {value}",
-            domain="global",
-            spec=spec,
-            **{f"{field}_id": "x"},
-        )
+        await check(f"Create{kind}", create, f"-> {value}", domain="global", spec=spec, **{f"{field}_id": "x"})
         labeled = {field: {"name": name, "spec": {"labels": {"a": "b"}}}}
-        await check(
-            f"Update{kind}",
-            "update",
-            "labels.a:  -> b",
-            update_mask={"paths": ["spec.labels"]},
-            **labeled,
-        )
+        await check(f"Update{kind}", "update", "labels.a:  -> b", update_mask={"paths": ["spec.labels"]}, **labeled)
         if kind == "Artifact":
             await check("AttachEnvelope", "attach", "envelopes[0]", name=name, envelope=envelope)
         controls = {"PAUSE": "stops[0]", "RESUME": "resumes:  -> 1", "ABORT": "abort"}
         for action, change in controls.items() if kind == "Policy" else ():
-            await check(
-                "ControlRollout",
-                action.lower(),
-                change,
-                name=name,
-                action=f"ROLLOUT_ACTION_{action}",
-            )
+            await check("ControlRollout", action.lower(), change, name=name, action=f"ROLLOUT_ACTION_{action}")
         await check(f"Delete{kind}", delete, f"{value} ->", name=name)
     job = {"action": {"ping": {}}, "node_filter": "tags:lab"}
     await check("CreateJob", "create", "-> tags:lab", domain="global", job_id="x", spec=job)
     await check("DeleteJob", "delete", "tags:lab ->", name="domains/global/jobs/x")
     document = signed(case("cyclonedx-vex"))
-    await check(
-        "CreateVexDocument",
-        "create",
-        "content:  -> (",
-        domain="global",
-        document_id="x",
-        spec=document,
-    )
+    await check("CreateVexDocument", "create", "content:  -> (", domain="global", document_id="x", spec=document)
     await check("DeleteVexDocument", "delete", "content: (", name="domains/global/vex-documents/x")
-    await check(
-        "CreateExemption",
-        "create",
-        "-> lookups are off",
-        domain="global",
-        exemption_id="x",
-        spec=exemption(),
-    )
+    await check("CreateExemption", "create", "-> lookups are off", domain="global", exemption_id="x", spec=exemption())
     name = "domains/global/exemptions/x"
-    await check(
-        "UpdateExemption",
-        "update",
-        "-> later",
-        exemption={"name": name, "spec": {"component": "later"}},
-    )
+    await check("UpdateExemption", "update", "-> later", exemption={"name": name, "spec": {"component": "later"}})
     await check("DeleteExemption", "delete", "later ->", name=name)
     entries = [{"fingerprint": "a" * 64, "node": "boxed"}]
     await check("ImportEndorsementKeys", "import", "-> boxed", domain="global", entries=entries)
     name = f"domains/global/endorsement-keys/{'a' * 20}"
     await check("DeleteEndorsementKey", "delete", "boxed ->", name=name)
     first, second = ({"certificates": Manufacturer().root_pem.decode()} for _ in range(2))
-    await check(
-        "CreateTpmManufacturer",
-        "create",
-        "certificates",
-        domain="global",
-        manufacturer_id="m",
-        spec=first,
-    )
+    await check("CreateTpmManufacturer", "create", "certificates", domain="global", manufacturer_id="m", spec=first)
     name = "domains/global/tpm-manufacturers/m"
-    await check(
-        "UpdateTpmManufacturer",
-        "update",
-        "certificates",
-        manufacturer={"name": name, "spec": second},
-    )
+    await check("UpdateTpmManufacturer", "update", "certificates", manufacturer={"name": name, "spec": second})
     await check("DeleteTpmManufacturer", "delete", "certificates", name=name)
     policy = {"name": "domains/global/supply-policy", "spec": {"min_slsa_build_level": 2}}
     await check("UpdateSupplyPolicy", "update", "level:  -> 2", policy=policy)
-    policy = {
-        "name": "domains/global/attestation-policy",
-        "spec": {"pinned_registers": ["program"]},
-    }
+    policy = {"name": "domains/global/attestation-policy", "spec": {"pinned_registers": ["program"]}}
     await check("UpdateAttestationPolicy", "update", "-> program", policy=policy)
     sbom = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []})
     await check("UploadSbom", "upload", "-> global", data=sbom.encode())
@@ -275,12 +182,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     [conflict] = (await check.call("ListConflicts")).conflicts
     lost = zone.state.siblings(Key("z", "policies/p", POLICY))[0]
     await check(
-        "RestoreConflictValue",
-        "restore",
-        "v1 -> v2",
-        name=conflict.name,
-        controller=zone.name,
-        sequence=lost.sequence,
+        "RestoreConflictValue", "restore", "v1 -> v2", name=conflict.name, controller=zone.name, sequence=lost.sequence
     )
 
     await top.create_policy("z", "q")
@@ -293,18 +195,10 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     stream, key = StreamId("z", Origin(zone.name, "1"), Lane.TELEMETRY), Ed25519Signer.generate()
     events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
     sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
-    run = event_pb2.Run(
-        stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed
-    )
+    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed)
     await top.submit(lambda proposal: proposal.receive(zone.name, run))
     [batch] = (await check.call("ListUnappliedBatches")).batches
-    await check(
-        "DecideUnappliedBatch",
-        "accept",
-        "-> ACCEPT",
-        name=batch.name,
-        decision="BATCH_DECISION_ACCEPT",
-    )
+    await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=batch.name, decision="BATCH_DECISION_ACCEPT")
 
     await check(
         "ChangeAuthority",
@@ -314,25 +208,14 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
         autonomy={"can_operate_isolated": True, "can_modify_policies": True},
     )
     await check(
-        "TransferAuthority",
-        "transfer",
-        "global-control -> z-control",
-        domain="z",
-        to_controller=zone.name,
-        force=True,
+        "TransferAuthority", "transfer", "global-control -> z-control", domain="z", to_controller=zone.name, force=True
     )
-    await check(
-        "GrantSigningKey", "grant", key.key_id, controller=zone.name, public_key=key.public_key
-    )
+    await check("GrantSigningKey", "grant", key.key_id, controller=zone.name, public_key=key.public_key)
     await check("RegisterChild", "register", key.key_id, domain_id="y", public_key=key.public_key)
     await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
-    chain = [
-        sign_succession(
-            [], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate()
-        )
-    ]
+    chain = [sign_succession([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
     await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
     await check("PrepareSigningKey", "prepare", f"{top.signer.key_id} ->")
 
@@ -349,12 +232,8 @@ async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSi
     assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
 
 
-async def test_each_domain_move_write_has_a_complete_entry(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        moves, "must_report_cutoff", lambda *_: False
-    )  # So the move must be closed by hand.
+async def test_each_domain_move_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "must_report_cutoff", lambda *_: False)  # So the move must be closed by hand.
     async with tree_in(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
@@ -368,9 +247,7 @@ async def test_each_domain_move_write_has_a_complete_entry(
     assert check.checked == OF_MOVES
 
 
-async def test_each_certificate_write_has_a_complete_entry(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_each_certificate_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "EARLIEST_RENEWAL_FRACTION", 0.0)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         check, certificates = Auditor(zone.stub), zone.federation.certificates
@@ -379,10 +256,7 @@ async def test_each_certificate_write_has_a_complete_entry(
         for verb in ("approve", "reject"):
             await zone.enroll(made.secret, verb, new_tls_key())
             await check(
-                f"{verb.title()}Enrollment",
-                verb,
-                f"-> {verb.upper()}",
-                name=f"domains/global/enrollments/{verb}",
+                f"{verb.title()}Enrollment", verb, f"-> {verb.upper()}", name=f"domains/global/enrollments/{verb}"
             )
         await check("RevokeJoinToken", "revoke", "revoked:  -> true", name=made.token.name)
         assert made.secret.rpartition(".")[2] not in str(await check.call("ListAuditEntries"))
@@ -390,13 +264,7 @@ async def test_each_certificate_write_has_a_complete_entry(
         identity = certificates.leaf("global", Kind.USER, "operator") / "identity.pem"
         key: Any = load_pem_private_key(identity.read_bytes(), None)
         request = new_csr(new_tls_key())
-        await check(
-            "RenewUserCertificate",
-            "renew",
-            "fingerprint",
-            request=request,
-            signature=sign(key, b"", request),
-        )
+        await check("RenewUserCertificate", "renew", "fingerprint", request=request, signature=sign(key, b"", request))
         await check("ExportBackup", "back-up", "")
         await check("StartRotation", "rotate", "rotation.phase", domain="global")
         with zone.replica.changes.subscribe() as commits:
@@ -405,14 +273,6 @@ async def test_each_certificate_write_has_a_complete_entry(
         signed = certificates.root.issue_successor(
             verify_csr(rotation.request), parse_der(rotation.certificates[0]), utc_now()
         )
-        await check(
-            "SignRotation", "sign", "signed:  -> true", domain="global", certificate=to_der(signed)
-        )
-        await check(
-            "AdvanceRotation",
-            "roll-back",
-            "rotation.phase",
-            domain="global",
-            step="ROTATION_STEP_ROLL_BACK",
-        )
+        await check("SignRotation", "sign", "signed:  -> true", domain="global", certificate=to_der(signed))
+        await check("AdvanceRotation", "roll-back", "rotation.phase", domain="global", step="ROTATION_STEP_ROLL_BACK")
     assert check.checked == OF_CERTIFICATES

@@ -18,9 +18,7 @@ __all__ = ["blocked_run", "root"]
 
 
 async def audit(root: Controller, action: str) -> None:
-    await root.submit(
-        partial(write_audit, record=audit_pb2.AuditRecord(action=action), domain="global")
-    )
+    await root.submit(partial(write_audit, record=audit_pb2.AuditRecord(action=action), domain="global"))
 
 
 async def read_until_bookmark(root: Controller, token: str = "") -> tuple[list[str], str]:
@@ -34,9 +32,7 @@ async def read_until_bookmark(root: Controller, token: str = "") -> tuple[list[s
     return actions, response.resume_token
 
 
-async def test_entry_accepted_while_disconnected_is_delivered(
-    root: Controller, blocked_run: event_pb2.Run
-) -> None:
+async def test_entry_accepted_while_disconnected_is_delivered(root: Controller, blocked_run: event_pb2.Run) -> None:
     await audit(root, "first")
     actions, token = await read_until_bookmark(root)
     assert actions == ["first"]
@@ -64,9 +60,7 @@ async def test_lagging_watch_issues_no_token_that_skips_a_late_entry(
     assert {response.changed.record.action, *actions} == {"first", "late"}
 
 
-async def test_discarded_entry_is_neither_watched_nor_listed(
-    root: Controller, blocked_run: event_pb2.Run
-) -> None:
+async def test_discarded_entry_is_neither_watched_nor_listed(root: Controller, blocked_run: event_pb2.Run) -> None:
     await decide(root, blocked_run, DISCARD)
 
     assert (await read_until_bookmark(root))[0] == []
@@ -74,9 +68,7 @@ async def test_discarded_entry_is_neither_watched_nor_listed(
     assert not (await root.api.list_audit_entries(request, as_caller())).entries
 
 
-async def test_slow_client_is_not_dropped(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_client_is_not_dropped(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.readmodel.changes.MAX_LAG_COMMITS", 2)
     request = audit_pb2.WatchAuditEntriesRequest()
     async with aclosing(root.api.watch_audit_entries(request, as_caller())) as watch:

@@ -29,15 +29,7 @@ from federation.events.identifiers import Key
 from federation.state import applied
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.times import parse_day
-from souverix.v1 import (
-    access_pb2,
-    artifact_pb2,
-    audit_pb2,
-    command_pb2,
-    node_pb2,
-    policy_pb2,
-    tunnel_pb2,
-)
+from souverix.v1 import access_pb2, artifact_pb2, audit_pb2, command_pb2, node_pb2, policy_pb2, tunnel_pb2
 from tests.components import app
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.moves.moving_zone import call, refusal
@@ -73,21 +65,10 @@ async def asked(place: Controller, user: str = "", **filters: Any) -> list[audit
     return records
 
 
-async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(
-    top: Controller,
-) -> None:
+async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(top: Controller) -> None:
     at = ("--server", top.address, "--principal", "user:tester")
     for power in ("10", "20"):
-        await ctl(
-            "set",
-            "policy",
-            "north/radio",
-            "--config",
-            f"app:tx.power={power}",
-            "--reason",
-            "Störung 100%",
-            *at,
-        )
+        await ctl("set", "policy", "north/radio", "--config", f"app:tx.power={power}", "--reason", "Störung 100%", *at)
     day = (await call(top, "ListAuditEntries")).entries[0].time.ToDatetime().date()
 
     ran = await ctl("get", "audit", "--resource", "north/radio", "--on", str(day), *at)
@@ -105,9 +86,7 @@ async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(
     assert "visible to you matches 'north/radoi'" in mistyped.err
 
 
-async def test_mistyped_user_or_action_is_distinguished_from_an_empty_result(
-    top: Controller,
-) -> None:
+async def test_mistyped_user_or_action_is_distinguished_from_an_empty_result(top: Controller) -> None:
     ask = ("get", "audit", "--server", top.address, "--principal", "user:nora", "--on=2020-02-25")
     assert (await ctl(*ask, "--by=tester", "--action=grant")).exit_code == ExitCode.OK
     for by, action, wrong in (("tetser", "grant", "'tetser'"), ("tester", "grnat", "'grnat'")):
@@ -120,10 +99,7 @@ async def test_principal_filter_does_not_change_the_caller(top: Controller) -> N
     assert "user:tester" in (await ctl(*ask)).out
     assert "user:tester" in (await ctl(*ask, "--by", "tester")).out
     assert "user:tester" not in (await ctl(*ask, "--by", "nora")).out
-    assert (
-        "no matching audit entries on Tuesday, 2020-02-25 (UTC)"
-        in (await ctl(*ask, "--on", "2020-02-25")).err
-    )
+    assert "no matching audit entries on Tuesday, 2020-02-25 (UTC)" in (await ctl(*ask, "--on", "2020-02-25")).err
 
 
 async def test_mistyped_policy_is_distinguished_from_an_empty_result(top: Controller) -> None:
@@ -141,9 +117,7 @@ def test_weekday_resolves_to_its_last_occurrence_before_today() -> None:
 
 async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
     for name in ("domains/north/policies/radio", "policy/north/radio", "north/radio"):
-        assert [each.resource for each in await asked(top, resource=name)] == [
-            "domains/north/policies/radio"
-        ]
+        assert [each.resource for each in await asked(top, resource=name)] == ["domains/north/policies/radio"]
     assert len(await asked(top, resource="radio")) == 2
     earlier = audit_pb2.AuditRecord(action="node.quarantined", resource="domains/north/nodes/n1")
     await top.write(Key("north", f"audit/{top.name}", AUDIT), earlier)
@@ -154,9 +128,7 @@ async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
         assert verbs == ["issue", "move", "move", "quarantine", "create"]
 
 
-async def test_a_period_is_read_from_the_log_in_pages(
-    top: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_period_is_read_from_the_log_in_pages(top: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api, "MAX_SCANNED_ENTRIES", 1)
     monkeypatch.setattr(applied, "MAX_AUDIT_BYTES_IN_MEMORY", 1)
     for name in "abcd":
@@ -201,9 +173,7 @@ async def test_zone_operator_cannot_see_entries_of_another_zone(top: Controller)
 
 async def test_entry_excludes_data_reported_by_nodes(top: Controller) -> None:
     def decide(proposal: Any) -> None:
-        proposal.write(
-            "north", "nodes/n1", INVENTORY, INVENTORY.message(hostname="kept"), principal="node:n1"
-        )
+        proposal.write("north", "nodes/n1", INVENTORY, INVENTORY.message(hostname="kept"), principal="node:n1")
         write_audit(proposal, audit_pb2.AuditRecord(resource="nodes/n1"), domain="north")
 
     await top.submit(decide)
@@ -213,12 +183,7 @@ async def test_entry_excludes_data_reported_by_nodes(top: Controller) -> None:
 def test_secrets_are_redacted_and_long_values_are_truncated_around_the_change() -> None:
     def spec(n: int) -> policy_pb2.PolicySpec:
         secret = f"souverix-secret:north/0a/1b:c-_{n}"
-        document = {
-            "a.b": secret,
-            "list": [{"p": secret}],
-            "text": f"{'x' * 999}{n}{'y' * 999}",
-            "same": 1,
-        }
+        document = {"a.b": secret, "list": [{"p": secret}], "text": f"{'x' * 999}{n}{'y' * 999}", "same": 1}
         return policy_pb2.PolicySpec(components=app(configuration=document))
 
     secret, listed, (_, old, new) = changes_between("p", spec(1), spec(2))
@@ -229,34 +194,21 @@ def test_secrets_are_redacted_and_long_values_are_truncated_around_the_change() 
 
 
 async def test_reads_of_logs_and_blobs_are_audited_once_for_each_reader(top: Controller) -> None:
-    command = (
-        await call(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"collect_logs": {}})
-    ).command
+    command = (await call(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"collect_logs": {}})).command
     await call(top, "ListDeliveries", name=command.name)
     assert not await asked(top, action="read-logs")
-    done = command_pb2.Delivery(
-        command_id=command.id, node="n1", state="DELIVERY_STATE_SUCCEEDED", output={"log": "x"}
-    )
+    done = command_pb2.Delivery(command_id=command.id, node="n1", state="DELIVERY_STATE_SUCCEEDED", output={"log": "x"})
     await top.write(get_delivery_key(DeliveryTarget("north", command.id, "n1")), done)
     for _ in range(2):
         await call(top, "ListDeliveries", name=command.name)
         await call(top, "ListCommands", "user:nora", node="n1")
     watch = command_pb2.WatchDeliveriesRequest(name=command.name)
-    assert [
-        each
-        async for each in top.stub.WatchDeliveries(
-            watch, metadata=(*PRINCIPAL, ("souverix-reason", "again"))
-        )
-    ]
+    assert [each async for each in top.stub.WatchDeliveries(watch, metadata=(*PRINCIPAL, ("souverix-reason", "again")))]
     reads = await asked(top, action="read-logs", resource="n1")
     assert [each.principal for each in reads] == ["user:tester", "user:nora", "user:tester"]
 
     sbom = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
-    blob = (
-        await top.stub.UploadSbom(
-            iter([artifact_pb2.UploadSbomRequest(data=sbom)]), metadata=PRINCIPAL
-        )
-    ).sbom
+    blob = (await top.stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=sbom)]), metadata=PRINCIPAL)).sbom
     download = node_pb2.DownloadBlobRequest(digest=blob.digest)
     assert [each async for each in top.stub.DownloadBlob(download, metadata=PRINCIPAL)]
     assert [each.verb for each in await asked(top, resource=blob.digest)] == ["download", "upload"]
@@ -308,35 +260,23 @@ async def test_diff_of_a_long_list_shows_additions_and_removals(top: Controller)
 
 async def test_padding_one_field_cannot_hide_other_changes(top: Controller) -> None:
     spec = {
-        "components": {
-            "app": {"configuration": {f"k{n}": n for n in range(500)}},
-            "db": {"target_version": "9"},
-        },
+        "components": {"app": {"configuration": {f"k{n}": n for n in range(500)}}, "db": {"target_version": "9"}},
         "priority": 7,
     }
     await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
     [record] = await asked(top, resource="padded")
     shown = {each.field: each.new_value for each in record.changes}
-    assert (shown["policy.priority"], shown["policy.components.app.configuration"]) == (
-        "7",
-        "(cut)",
-    )
+    assert (shown["policy.priority"], shown["policy.components.app.configuration"]) == ("7", "(cut)")
     assert shown["policy.components.db.target_version"] == "9"
     assert record.ByteSize() < 2 * entries.MAX_RESOURCE_CHARS
 
 
-async def test_multi_domain_command_is_audited_in_each_domain(
-    top: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_multi_domain_command_is_audited_in_each_domain(top: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     names = [f"d{n}" for n in range(20)]
     for name in names:
         await top.declare(name)
     await asyncio.gather(*(send(top, "CreateNode", domain=each, node_id=each) for each in names))
-    command = {
-        "targets": {"nodes": [*names, "n1"]},
-        "action": {"restart": {}},
-        "override_constraints": "fire",
-    }
+    command = {"targets": {"nodes": [*names, "n1"]}, "action": {"restart": {}}, "override_constraints": "fire"}
     await send(top, "IssueCommand", **command)
     records = await asked(top, "user:nora", resource="n1")
     assert [each.verb for each in records] == ["issue", "override", "create"]
@@ -359,9 +299,7 @@ async def test_denied_creation_records_the_intended_resource(top: Controller) ->
     assert [each.reason for each in await asked(top, resource="north/mine")] == ["ACCESS_DENIED"]
 
 
-async def test_denied_access_to_a_node_in_another_zone_is_recorded_under_that_node(
-    top: Controller,
-) -> None:
+async def test_denied_access_to_a_node_in_another_zone_is_recorded_under_that_node(top: Controller) -> None:
     spec = {"role": "ROLE_LOG_READER", "members": ["user:nora"]}
     await send(top, "CreateRoleBinding", domain="north", binding_id="logs", spec=spec)
     told = set()

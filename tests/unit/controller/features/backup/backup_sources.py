@@ -8,12 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.config.sections import (
-    BackupSection,
-    ControllerConfig,
-    ControllerSection,
-    TrustSection,
-)
+from controller.config.sections import BackupSection, ControllerConfig, ControllerSection, TrustSection
 from controller.eventlog.port import NONCE_BYTES, Log
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.features.backup.builder import BackupSources

@@ -24,9 +24,7 @@ async def members(maker: BackupBuilder, key: EncryptionKey | None) -> dict[str, 
     return {each.name: each.content(1 << 20) for each in BackupReader(file, key).members()}
 
 
-async def test_secrets_are_encrypted_only_to_the_configured_key(
-    sources: BackupSources,
-) -> None:
+async def test_secrets_are_encrypted_only_to_the_configured_key(sources: BackupSources) -> None:
     secret = "files/trust.signing_key"
     assert secret in await members(BackupBuilder(sources), OWN)
     public_key = OTHER.public_key().public_bytes_raw()
@@ -59,9 +57,7 @@ async def test_backup_for_a_replica_excludes_configured_ca_tls_and_signing_keys(
     assert list(replica_backup.files) == ["keys.shared"]
 
 
-async def test_corrupt_file_on_disk_does_not_fail_the_backup(
-    sources: BackupSources, tmp_path: Path
-) -> None:
+async def test_corrupt_file_on_disk_does_not_fail_the_backup(sources: BackupSources, tmp_path: Path) -> None:
     good, bad = b"good", b"bad"
     for data in (good, bad):
         await sources.blobs.put(sha256_digest(data), data)
@@ -88,9 +84,7 @@ async def test_backup_contains_the_log_as_of_its_start(sources: BackupSources) -
     assert segment == f"log/{0:016x}-{3:016x}-{head.hash.hex()}.segment"
 
 
-async def test_stray_file_among_payloads_does_not_fail_the_backup(
-    sources: BackupSources, tmp_path: Path
-) -> None:
+async def test_stray_file_among_payloads_does_not_fail_the_backup(sources: BackupSources, tmp_path: Path) -> None:
     (tmp_path / "payloads" / RETAINED).mkdir(parents=True, exist_ok=True)
     (tmp_path / "payloads" / RETAINED / ".nfs0001").touch()
     found = await members(BackupBuilder(sources), OWN)

@@ -49,9 +49,7 @@ def backups(directory: Path) -> list[Path]:
     return [*directory.glob("*.tar"), *directory.glob("*.tar.age")]
 
 
-async def attempt(
-    at: Compacting, directory: Path, new_backup: Callable[[], BackupBuilder] | None = None
-) -> str:
+async def attempt(at: Compacting, directory: Path, new_backup: Callable[[], BackupBuilder] | None = None) -> str:
     """Runs a schedule that keeps one backup, until its first attempt has ended. Returns the problem, if any."""
     replica = at.replica
     replica.config = replace(replica.config, backup=BackupSection(str(directory), keep=1))
@@ -78,9 +76,7 @@ async def test_only_its_owner_can_read_a_backup(leader: Compacting, directory: P
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
-async def test_future_dated_backup_does_not_displace_new_ones(
-    leader: Compacting, directory: Path
-) -> None:
+async def test_future_dated_backup_does_not_displace_new_ones(leader: Compacting, directory: Path) -> None:
     misdated = earlier(directory, 2999)
     assert not await attempt(leader, directory)
     [file] = backups(directory)
@@ -96,9 +92,7 @@ async def test_lowering_retention_frees_space_before_the_next_backup(
     assert backups(directory) == [newest]
 
 
-async def test_backup_failure_never_stops_the_controller(
-    leader: Compacting, directory: Path
-) -> None:
+async def test_backup_failure_never_stops_the_controller(leader: Compacting, directory: Path) -> None:
     def fail() -> BackupBuilder:
         raise ValueError("unforeseen")
 
@@ -112,9 +106,7 @@ async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
     settings = BackupSection(str(directory), encrypt_to=new_key()[1])
     replica.config = replace(replica.config, backup=settings)
     stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
-    scheduled = BackupSchedule(
-        replica, lambda: BackupBuilder(BackupSources(replica, *stores, None))
-    )
+    scheduled = BackupSchedule(replica, lambda: BackupBuilder(BackupSources(replica, *stores, None)))
     task = asyncio.create_task(scheduled.run())
     try:
         await until(lambda: scheduled.status and scheduled.status.newest_s, "the first backup")

@@ -22,9 +22,7 @@ class Pair:
     def __init__(self, top: Controller, zone: Controller) -> None:
         self.top, self.zone = top, zone
 
-    async def disagree(
-        self, key: Key = POLICY, upper: Any = None, lower: Any = None
-    ) -> conflict_pb2.Conflict:
+    async def disagree(self, key: Key = POLICY, upper: Any = None, lower: Any = None) -> conflict_pb2.Conflict:
         """Both write while cut off from each other, the zone last, then meet; the conflict, as the zone recorded it."""
         stamp = ms_to_hlc(time.time_ns() // 1_000_000)
         upper = upper or policy_pb2.PolicySpec(version="from-above")
@@ -45,8 +43,6 @@ class Pair:
 
 async def pair_in(federation: Federation, autonomy: authority_pb2.Autonomy | None = None) -> Pair:
     top = await federation.start_root()
-    zone = await federation.start_below(
-        top, "edge-zone-a1-control", "edge-zone-a1", autonomy=autonomy
-    )
+    zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1", autonomy=autonomy)
     await top.receive_from(zone)
     return Pair(top, zone)

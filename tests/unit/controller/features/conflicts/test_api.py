@@ -33,14 +33,10 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 
 
 def restore(conflict: conflict_pb2.Conflict, controller: str, **fields: Any) -> Any:
-    return conflict_pb2.RestoreConflictValueRequest(
-        name=conflict.name, controller=controller, **fields
-    )
+    return conflict_pb2.RestoreConflictValueRequest(name=conflict.name, controller=controller, **fields)
 
 
-async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_values(
-    pair: Pair,
-) -> None:
+async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_values(pair: Pair) -> None:
     conflict = await pair.disagree()
     assert conflict.state == OPEN
     assert [s.winner for s in conflict.values] == [True, False]
@@ -56,13 +52,9 @@ async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_
     assert (await pair.get(pair.top, conflict.name)) == conflict
 
 
-async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_conflict(
-    pair: Pair,
-) -> None:
+async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_conflict(pair: Pair) -> None:
     conflict = await pair.disagree()
-    reply = await pair.zone.api.restore_conflict_value(
-        restore(conflict, pair.top.name, request_id="r1"), as_caller()
-    )
+    reply = await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name, request_id="r1"), as_caller())
     assert reply.conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
     assert reply.receipt.domain == "edge-zone-a1"
     winner = pair.zone.state.winner(POLICY)
@@ -72,17 +64,13 @@ async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_c
     assert len(winner.resolves) == 2
     await pair.top.receive_from(pair.zone)
     assert pair.top.state.siblings(POLICY) == (winner,)
-    again = await pair.zone.api.restore_conflict_value(
-        restore(conflict, pair.top.name, request_id="r1"), as_caller()
-    )
+    again = await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name, request_id="r1"), as_caller())
     assert again.receipt.repeated_request
     with pytest.raises(WrongState, match="was already resolved"):
         await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 
-async def test_a_restoration_is_forwarded_to_the_master_of_record(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_restoration_is_forwarded_to_the_master_of_record(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
     conflict = await pair.disagree()
     pair.top.scripted.up.add(pair.zone.name)
@@ -111,10 +99,7 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> No
     with pytest.raises(InvalidWrite, match="controller is required"):
         await call(restore(conflict, ""), as_caller())
     with pytest.raises(NotFound):
-        await call(
-            conflict_pb2.RestoreConflictValueRequest(name="conflicts/0f", controller="x"),
-            as_caller(),
-        )
+        await call(conflict_pb2.RestoreConflictValueRequest(name="conflicts/0f", controller="x"), as_caller())
     with pytest.raises(InvalidWrite, match="conflicts/"):
         await call(conflict_pb2.RestoreConflictValueRequest(name="0f", controller="x"), as_caller())
     with pytest.raises(EtagMismatch):
@@ -123,8 +108,7 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> No
     winner = pair.zone.state.winner(POLICY)
     assert winner is not None
     checked = await call(
-        restore(conflict, pair.top.name, etag=compute_etag(held, winner), validate_only=True),
-        as_caller(),
+        restore(conflict, pair.top.name, etag=compute_etag(held, winner), validate_only=True), as_caller()
     )
     assert checked.conflict.state == OPEN
     assert pair.zone.state.siblings(POLICY) == held
@@ -133,9 +117,7 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> No
 async def test_restored_placement_gets_the_next_epoch(pair: Pair) -> None:
     key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
     conflict = await pair.disagree(
-        key,
-        facts_pb2.Placement(domain="edge-zone-a1", epoch=4),
-        facts_pb2.Placement(domain="edge-zone-a1", epoch=2),
+        key, facts_pb2.Placement(domain="edge-zone-a1", epoch=4), facts_pb2.Placement(domain="edge-zone-a1", epoch=2)
     )
     await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
     assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]
@@ -146,9 +128,7 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pai
     for number in range(5):
         key = Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY)
         names.append((await pair.disagree(key)).name)
-    await pair.zone.api.restore_conflict_value(
-        restore(await pair.get(pair.zone, names[3]), pair.top.name), as_caller()
-    )
+    await pair.zone.api.restore_conflict_value(restore(await pair.get(pair.zone, names[3]), pair.top.name), as_caller())
 
     async def listed(**fields: Any) -> list[str]:
         found, token = [], ""
@@ -167,9 +147,7 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pai
     assert await listed(domain="global") == []
 
 
-async def test_page_of_blobs_stays_within_the_message_size_limit(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_page_of_blobs_stays_within_the_message_size_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(3):
         await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
     monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", 1)
@@ -196,15 +174,10 @@ async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pai
     request.resume_token = token
     async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
         missed = [(await anext(watch)).changed for _ in range(2)]
-        assert {each.name: each.state == OPEN for each in missed} == {
-            first.name: False,
-            second.name: True,
-        }
+        assert {each.name: each.state == OPEN for each in missed} == {first.name: False, second.name: True}
 
 
-async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(
-    pair: Pair,
-) -> None:
+async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(pair: Pair) -> None:
     large = "x" * (150 * 1024)
     conflict = await pair.disagree(
         POLICY,
@@ -217,19 +190,12 @@ async def test_values_too_large_for_the_conflict_record_stay_readable_while_curr
     assert audit.details["values_omitted"] == "1"
 
 
-async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versions(
-    tmp_path: Path,
-) -> None:
+async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versions(tmp_path: Path) -> None:
     async with federation_in(tmp_path) as federation:
-        pair = await pair_in(
-            federation,
-            authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True),
-        )
+        pair = await pair_in(federation, authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True))
         key = Key("edge-zone-a1", "nodes/n1", DESIRED_STATE)
         conflict = await pair.disagree(
-            key,
-            node_pb2.DesiredState(components=app("2.0")),
-            node_pb2.DesiredState(policy="quiet"),
+            key, node_pb2.DesiredState(components=app("2.0")), node_pb2.DesiredState(policy="quiet")
         )
         taken = domain_pb2.TransferAuthorityRequest(
             domain="edge-zone-a1", to_controller=pair.top.name, force=True, reason="drill"
@@ -237,12 +203,8 @@ async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versi
         await pair.top.api.transfer_authority(taken, as_caller())
         await pair.zone.receive_from(pair.top)
         with pytest.raises(AuthorityError, match="can_deploy_versions"):
-            await pair.zone.api.restore_conflict_value(
-                restore(conflict, pair.top.name), as_caller()
-            )
-        reply = await pair.zone.api.restore_conflict_value(
-            restore(conflict, pair.zone.name), as_caller()
-        )
+            await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+        reply = await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
         assert reply.receipt.unconfirmed
 
 

@@ -18,9 +18,7 @@ from tools.lab.waiting import DEADLINE_S
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 
 
-async def create(
-    root: Controller, domain: str, parent: str = "global", **fields: object
-) -> domain_pb2.Domain:
+async def create(root: Controller, domain: str, parent: str = "global", **fields: object) -> domain_pb2.Domain:
     spec = domain_pb2.DomainSpec(parent=parent, **fields)  # type: ignore[arg-type]
     request = domain_pb2.CreateDomainRequest(domain_id=domain, spec=spec)
     created: domain_pb2.Domain = (await root.stub.CreateDomain(request)).domain
@@ -29,8 +27,7 @@ async def create(
 
 async def test_created_domain_inherits_the_master_of_record_of_its_parent(root: Controller) -> None:
     request = domain_pb2.CreateDomainRequest(
-        domain_id="region-a",
-        spec=domain_pb2.DomainSpec(parent="global", kind=domain_pb2.DOMAIN_KIND_REGION),
+        domain_id="region-a", spec=domain_pb2.DomainSpec(parent="global", kind=domain_pb2.DOMAIN_KIND_REGION)
     )
 
     reply = await root.stub.CreateDomain(request)
@@ -48,31 +45,22 @@ async def test_domain_id_is_never_reused(root: Controller) -> None:
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/region-a"))
 
     spec = domain_pb2.DomainSpec(parent="global")
-    code, _, _ = await refusal(
-        root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec))
-    )
+    code, _, _ = await refusal(root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec)))
 
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_domain_requires_an_existing_parent(root: Controller) -> None:
-    for parent, wanted in (
-        ("", grpc.StatusCode.INVALID_ARGUMENT),
-        ("nowhere", grpc.StatusCode.FAILED_PRECONDITION),
-    ):
+    for parent, wanted in (("", grpc.StatusCode.INVALID_ARGUMENT), ("nowhere", grpc.StatusCode.FAILED_PRECONDITION)):
         spec = domain_pb2.DomainSpec(parent=parent)
-        code, _, _ = await refusal(
-            root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="d1", spec=spec))
-        )
+        code, _, _ = await refusal(root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="d1", spec=spec)))
         assert code is wanted
 
 
 async def test_validate_only_returns_the_domain_without_writing_it(root: Controller) -> None:
     reply = await root.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(
-            domain_id="d1",
-            spec=domain_pb2.DomainSpec(parent="global", tags=["x"]),
-            validate_only=True,
+            domain_id="d1", spec=domain_pb2.DomainSpec(parent="global", tags=["x"]), validate_only=True
         )
     )
 
@@ -97,16 +85,12 @@ async def test_parent_of_a_domain_cannot_be_changed(root: Controller) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.parent")
 
 
-async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(
-    root: Controller,
-) -> None:
+async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(root: Controller) -> None:
     created = await create(root, "a", display_name="A", tags=["x"])
 
     reply = await root.stub.UpdateDomain(
         domain_pb2.UpdateDomainRequest(
-            domain=domain_pb2.Domain(
-                name="domains/a", spec=domain_pb2.DomainSpec(display_name="B"), etag=created.etag
-            ),
+            domain=domain_pb2.Domain(name="domains/a", spec=domain_pb2.DomainSpec(display_name="B"), etag=created.etag),
             update_mask=FieldMask(paths=["spec"]),
         )
     )
@@ -117,9 +101,7 @@ async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(
     assert reply.domain.etag != created.etag
 
 
-async def test_node_rules_are_inherited_unless_overridden(
-    root: Controller,
-) -> None:
+async def test_node_rules_are_inherited_unless_overridden(root: Controller) -> None:
     correct = domain_pb2.DRIFT_CORRECTION_CORRECT
     failed = domain_pb2.QuarantineRules(failed_after=timedelta(hours=1))
     region = await create(root, "region")
@@ -138,28 +120,18 @@ async def test_node_rules_are_inherited_unless_overridden(
 
     listed = await root.stub.ListDomains(domain_pb2.ListDomainsRequest(domain="region"))
     shown = {d.id: (d.effective_drift_correction, d.effective_quarantine) for d in listed.domains}
-    assert shown == {
-        "region": (correct, failed),
-        "zone": (correct, failed),
-        "apart": (correct, never),
-    }
+    assert shown == {"region": (correct, failed), "zone": (correct, failed), "apart": (correct, never)}
 
 
 @pytest.mark.parametrize(
     ("field", "spec"),
     [
-        (
-            "spec.quarantine.failed_after",
-            domain_pb2.DomainSpec(quarantine={"failed_after": timedelta(days=31)}),
-        ),
+        ("spec.quarantine.failed_after", domain_pb2.DomainSpec(quarantine={"failed_after": timedelta(days=31)})),
         (
             "spec.quarantine.drift_after",
             domain_pb2.DomainSpec(quarantine={"drift_score": 5, "drift_after": timedelta()}),
         ),
-        (
-            "spec.constraints.maintenance_window",
-            domain_pb2.DomainSpec(constraints={"maintenance_window": "at night"}),
-        ),
+        ("spec.constraints.maintenance_window", domain_pb2.DomainSpec(constraints={"maintenance_window": "at night"})),
         ("spec.freezes[0].reason", domain_pb2.DomainSpec(freezes=[{"end_time": {"seconds": 1}}])),
         ("spec.freezes[0].end_time", domain_pb2.DomainSpec(freezes=[{"reason": "holidays"}])),
         ("spec.child_limits[0].domain", domain_pb2.DomainSpec(child_limits=[{"domain": "A 1"}])),
@@ -169,9 +141,7 @@ async def test_node_rules_are_inherited_unless_overridden(
         ),
     ],
 )
-async def test_domain_rules_are_validated(
-    root: Controller, field: str, spec: domain_pb2.DomainSpec
-) -> None:
+async def test_domain_rules_are_validated(root: Controller, field: str, spec: domain_pb2.DomainSpec) -> None:
     changed = domain_pb2.Domain(name="domains/global", spec=spec)
     request = domain_pb2.UpdateDomainRequest(domain=changed)
     code, info, _ = await refusal(root.stub.UpdateDomain(request))
@@ -227,9 +197,7 @@ async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
 
 
 async def test_root_cannot_be_deleted(root: Controller) -> None:
-    code, _, _ = await refusal(
-        root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global"))
-    )
+    code, _, _ = await refusal(root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global")))
 
     assert code is grpc.StatusCode.FAILED_PRECONDITION
 
@@ -270,15 +238,11 @@ async def test_counts_include_the_subtree(root: Controller) -> None:
 
 
 async def test_autonomy_never_creates_domains(tmp_path: Path) -> None:
-    autonomy = authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
-    )
+    autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         spec = domain_pb2.DomainSpec(parent="edge-a1")
 
-        code, info, _ = await refusal(
-            zone.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c1", spec=spec))
-        )
+        code, info, _ = await refusal(zone.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c1", spec=spec)))
 
         assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
 
@@ -288,12 +252,8 @@ async def test_remote_domain_is_only_as_fresh_as_the_last_update_from_its_contro
 ) -> None:
     async with zone_served(tmp_path, full_autonomy()) as (zone, _):
         await clock.advance(seconds=1)
-        own = (
-            await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/edge-a1"))
-        ).domain
-        above = (
-            await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/global"))
-        ).domain
+        own = (await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/edge-a1"))).domain
+        above = (await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/global"))).domain
 
         assert above.HasField("as_of_time")
         assert above.as_of_time.ToNanoseconds() < own.as_of_time.ToNanoseconds()
@@ -321,9 +281,7 @@ async def test_resumed_watch_reports_deleted_domains(root: Controller) -> None:
     assert deleted.deleted == "domains/region-b"
 
 
-async def test_deleted_domain_leaves_the_subtree_even_before_nodes_are_first_listed(
-    root: Controller,
-) -> None:
+async def test_deleted_domain_leaves_the_subtree_even_before_nodes_are_first_listed(root: Controller) -> None:
     tree = root.replica.nodes.tree
     creation = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
     creation.spec.parent = "global"

@@ -25,26 +25,18 @@ SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 @pytest.fixture
 async def fleet(root: Controller) -> Controller:
     """Two zones and two clusters. `good` runs what the policy says, `bad` does not, and `mute` never reported."""
-    for domain, kind in {
-        "a": "EDGE_ZONE",
-        "b": "EDGE_ZONE",
-        "c": "CLUSTER",
-        "d": "CLUSTER",
-    }.items():
+    for domain, kind in {"a": "EDGE_ZONE", "b": "EDGE_ZONE", "c": "CLUSTER", "d": "CLUSTER"}.items():
         spec = domain_pb2.DomainSpec(parent="global", kind=f"DOMAIN_KIND_{kind}")
         await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=domain, spec=spec))
     policy = policy_pb2.PolicySpec(components=app("2.0"))
-    await root.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain="global", policy_id="base", spec=policy)
-    )
+    await root.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="base", spec=policy))
     for node, domain, version in (("good", "a", "2.0"), ("bad", "b", "1.0"), ("mute", "b", "")):
         await root.create_node(node, domain)
         if version:
             report = node_pb2.ActualState(components=running_app(version))
             await root.write(Key(domain, f"nodes/{node}", ACTUAL_STATE), report)
             await root.write(
-                Key(domain, f"nodes/{node}", LINK_STATE),
-                LINK_STATE.message(mode="CONNECTIVITY_MODE_LIVE"),
+                Key(domain, f"nodes/{node}", LINK_STATE), LINK_STATE.message(mode="CONNECTIVITY_MODE_LIVE")
             )
     return root
 
@@ -116,9 +108,7 @@ async def test_invalid_filter_is_rejected(root: Controller) -> None:
         assert (await refusal(root.stub.ListDomains(request)))[1].metadata["field"] == "node_filter"
 
 
-async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(
-    tmp_path: Path,
-) -> None:
+async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
@@ -137,9 +127,7 @@ async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(
         assert shown_s == found["zone"].as_of_time.seconds < found["c"].as_of_time.seconds - 100
         (node,) = (
             await top.stub.ListNodes(
-                node_pb2.ListNodesRequest(
-                    filter="sync_debt > 100s AND sync_debt < 200s", view=node_pb2.NODE_VIEW_FULL
-                )
+                node_pb2.ListNodesRequest(filter="sync_debt > 100s AND sync_debt < 200s", view=node_pb2.NODE_VIEW_FULL)
             )
         ).nodes
         assert node.connectivity.last_known.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE

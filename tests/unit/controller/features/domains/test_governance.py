@@ -20,9 +20,7 @@ from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import until
 
-CONTINUOUS, PERIODIC, MANUAL = (
-    {"mode": f"SYNC_MODE_{mode}"} for mode in ("CONTINUOUS", "PERIODIC", "MANUAL")
-)
+CONTINUOUS, PERIODIC, MANUAL = ({"mode": f"SYNC_MODE_{mode}"} for mode in ("CONTINUOUS", "PERIODIC", "MANUAL"))
 
 
 @pytest.fixture
@@ -65,9 +63,7 @@ async def test_running_zone_applies_autonomy_and_sync_changes(tree: Tree) -> Non
     await until(lambda: is_autonomy_restricted(zone.replica), "the cut")
 
 
-async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bundle(
-    tree: Tree,
-) -> None:
+async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bundle(tree: Tree) -> None:
     top, zone = tree["global"], tree["zone"]
     zone.config = dataclasses.replace(zone.config, sync=SyncSection("manual"))
     await top.start()
@@ -86,15 +82,10 @@ async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bund
     await zone.receive_from(top)
 
     await until(zone.session_up, "the link")
-    assert (
-        "the event log takes precedence"
-        in find_config_mismatches(zone.config, zone.state)[0].message
-    )
+    assert "the event log takes precedence" in find_config_mismatches(zone.config, zone.state)[0].message
 
 
-async def test_a_setting_that_differs_from_the_log_is_reported(
-    tree: Tree, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_setting_that_differs_from_the_log_is_reported(tree: Tree, caplog: pytest.LogCaptureFixture) -> None:
     zone = tree["zone"]
     zone.config = dataclasses.replace(zone.config, sync=SyncSection(batch_size=7))
     await tree.start()
@@ -105,9 +96,7 @@ async def test_a_setting_that_differs_from_the_log_is_reported(
     assert caplog.messages.count("configured value differs from the replicated state") == 1
 
     await update(tree["global"], sync={"batch_size": 7})
-    await until(
-        lambda: not find_config_mismatches(zone.config, zone.state), "the log to match the setting"
-    )
+    await until(lambda: not find_config_mismatches(zone.config, zone.state), "the log to match the setting")
 
 
 async def test_change_that_cannot_take_effect_is_rejected(tree: Tree) -> None:

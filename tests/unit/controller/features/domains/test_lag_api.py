@@ -35,9 +35,7 @@ def now(tmp_path: Path) -> int:
     return now
 
 
-async def test_last_hour_is_returned_per_minute_without_missing_points(
-    zone: Controller, now: int
-) -> None:
+async def test_last_hour_is_returned_per_minute_without_missing_points(zone: Controller, now: int) -> None:
     reply = await zone.stub.GetDomainLag(domain_pb2.GetDomainLagRequest(domain=ROOT))
     assert reply.controller == CONTROLLER
     assert reply.interval.seconds == 60
@@ -80,10 +78,7 @@ async def test_invalid_requests_are_rejected(zone: Controller) -> None:
     for request, expected in (
         (domain_pb2.GetDomainLagRequest(), grpc.StatusCode.INVALID_ARGUMENT),
         (domain_pb2.GetDomainLagRequest(domain="nowhere"), grpc.StatusCode.NOT_FOUND),
-        (
-            domain_pb2.GetDomainLagRequest(domain=ROOT, max_points=-1),
-            grpc.StatusCode.INVALID_ARGUMENT,
-        ),
+        (domain_pb2.GetDomainLagRequest(domain=ROOT, max_points=-1), grpc.StatusCode.INVALID_ARGUMENT),
     ):
         code, _, _ = await refusal(zone.stub.GetDomainLag(request))
         assert code is expected

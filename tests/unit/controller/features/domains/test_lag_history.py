@@ -10,12 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.domains.lag_history import (
-    MINUTES_PER_DAY,
-    RETENTION_MINUTES,
-    Lag,
-    LagHistory,
-)
+from controller.features.domains.lag_history import MINUTES_PER_DAY, RETENTION_MINUTES, Lag, LagHistory
 
 #: A minute of the year 2026.
 NOW = 29_800_000
@@ -55,9 +50,7 @@ def test_longer_intervals_report_their_maximum_values(history: LagHistory) -> No
     assert found == [Lag(NOW, 9, 100), Lag(NOW + 10, 19, 90)]
 
 
-def test_file_has_a_fixed_size_and_drops_points_after_thirty_days(
-    history: LagHistory, tmp_path: Path
-) -> None:
+def test_file_has_a_fixed_size_and_drops_points_after_thirty_days(history: LagHistory, tmp_path: Path) -> None:
     for minute in (NOW, NOW + 3, NOW + RETENTION_MINUTES, NOW + 2 * RETENTION_MINUTES - 1):
         history.add({"zone": Lag(minute, 1, 1)})
     minutes = [point.minute for point in history.read("zone", 1, NOW * 2, 1)]
@@ -72,18 +65,14 @@ def test_files_of_removed_controllers_are_deleted(history: LagHistory, tmp_path:
     assert [path.name for path in (tmp_path / "lag").iterdir()] == ["here"]
 
 
-def test_baseline_is_rarely_exceeded_and_excludes_the_last_day(
-    history: LagHistory,
-) -> None:
+def test_baseline_is_rarely_exceeded_and_excludes_the_last_day(history: LagHistory) -> None:
     first = NOW - 3 * MINUTES_PER_DAY
     for minute in range(first, NOW - 1):
         is_outage = minute % 1000 == 0 or minute >= NOW - MINUTES_PER_DAY
         lag = Lag(minute, 9000, 5000) if is_outage else Lag(minute, minute % 10, minute % 20)
         history.add({"zone": lag})
     assert history.compute_baseline("zone", NOW) == Lag(first, 9, 19)
-    assert (
-        history.compute_baseline("zone", NOW - MINUTES_PER_DAY - 1) is None
-    )  # Less than a day was measured before.
+    assert history.compute_baseline("zone", NOW - MINUTES_PER_DAY - 1) is None  # Less than a day was measured before.
     assert history.compute_baseline("never-measured", NOW) is None
 
 
@@ -102,9 +91,7 @@ LAGS = st.builds(Lag, st.integers(NOW, NOW + 1), st.integers(0, 1), st.sampled_f
 
 
 @given(st.lists(st.dictionaries(st.sampled_from("ab"), LAGS), max_size=6))
-def test_skipping_repeated_points_does_not_change_the_history(
-    samples: list[dict[str, Lag]],
-) -> None:
+def test_skipping_repeated_points_does_not_change_the_history(samples: list[dict[str, Lag]]) -> None:
     with TemporaryDirectory() as directory:
         history, reference_path = LagHistory(Path(directory, "actual")), Path(directory, "expected")
         for sample in samples:

@@ -46,9 +46,7 @@ def _behind_s(lags: LagRecorder) -> int | None:
     return lags.latest[PARENT].behind_s if PARENT in lags.latest else None
 
 
-async def test_disconnected_controller_lags_and_synced_controller_does_not(
-    zone: Controller, lags: LagRecorder
-) -> None:
+async def test_disconnected_controller_lags_and_synced_controller_does_not(zone: Controller, lags: LagRecorder) -> None:
     zone.scripted.up.add(PARENT)
     await until(lambda: _behind_s(lags) == 0)
     zone.scripted.up.clear()
@@ -78,10 +76,7 @@ async def test_pending_events_for_a_peer_are_counted(zone: Controller, lags: Lag
 
 
 async def test_full_disk_is_reported_and_measurement_continues(
-    zone: Controller,
-    lags: LagRecorder,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+    zone: Controller, lags: LagRecorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(point_history, "disk_unwritable_reason", lambda _: "the disk is full")
     await until(lambda: "failed to store the replication lag" in caplog.text)

@@ -37,15 +37,7 @@ from souverix.v1 import (
 from tests.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
-from tests.unit.controller.rpc.neighbours import (
-    ADMIN,
-    ALICE,
-    OURS,
-    bind_alice,
-    create_node,
-    record,
-    start_enforcing,
-)
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, bind_alice, create_node, record, start_enforcing
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
@@ -78,9 +70,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 async def hand_to_root(tree: Tree) -> None:
     """Makes the root the master-of-record of `OURS`, so that the zone forwards its writes."""
     top, table = tree["global"], tree[OURS].replica.state.authority
-    transfer = domain_pb2.TransferAuthorityRequest(
-        domain=OURS, to_controller=top.name, force=True, reason="x"
-    )
+    transfer = domain_pb2.TransferAuthorityRequest(domain=OURS, to_controller=top.name, force=True, reason="x")
     await top.stub.TransferAuthority(transfer, **ADMIN)
     await until(lambda: table.is_master_of_record(top.name, OURS), "the transfer")
 
@@ -126,8 +116,7 @@ async def test_forwarded_write_targets_the_node_in_the_originating_zone(tree: Tr
 async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: Tree) -> None:
     await hand_to_root(tree)
     item = node_pb2.UpdateNodeRequest(
-        node={"name": GATEWAY, "spec": {"display_name": "x"}},
-        update_mask={"paths": ["spec.display_name"]},
+        node={"name": GATEWAY, "spec": {"display_name": "x"}}, update_mask={"paths": ["spec.display_name"]}
     )
     batch = node_pb2.BatchUpdateNodesRequest(items=[item])
     [result] = (await tree[OURS].stub.BatchUpdateNodes(batch, **ALICE)).results
@@ -151,9 +140,7 @@ async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: Tree)
     assert LEAVING in message
 
 
-async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy(
-    tree: Tree,
-) -> None:
+async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy(tree: Tree) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
     spec = policy_pb2.PolicySpec(components=app("mine"), enforced=True)
@@ -166,14 +153,11 @@ async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy
     assert effective.decided_by["components.app.target_version"].startswith("domains/global/")
 
 
-async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node_references(
-    tree: Tree,
-) -> None:
+async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node_references(tree: Tree) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
     naming = node_pb2.UpdateNodeRequest(
-        node={"name": GATEWAY, "desired_state": {"policy": "pin"}},
-        update_mask={"paths": ["desired_state.policy"]},
+        node={"name": GATEWAY, "desired_state": {"policy": "pin"}}, update_mask={"paths": ["desired_state.policy"]}
     )
     await tree[OURS].stub.UpdateNode(naming, **ALICE)
     await tree["global"].replica.nodes.catch_up()
@@ -183,9 +167,7 @@ async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node
     assert LEAVING in message
 
 
-async def test_reusing_a_request_id_from_another_zone_leaks_nothing(
-    tree: Tree,
-) -> None:
+async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: Tree) -> None:
     top = tree["global"]
     await bind(tree[OTHER], OTHER, options_pb2.ROLE_DOMAIN_ADMIN, "user:alice")
     request = policy_pb2.CreatePolicyRequest(
@@ -200,9 +182,7 @@ async def test_reusing_a_request_id_from_another_zone_leaks_nothing(
     assert "canary" not in f"{info} {message}"
 
 
-async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(
-    tree: Tree,
-) -> None:
+async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(tree: Tree) -> None:
     """An id follows from principal and request id, and each zone can have somebody of that name."""
     top, other, ours = tree.places.values()
     await create_node(other, OTHER, "canary")

@@ -37,9 +37,7 @@ def history(controller: Controller) -> PointHistory[NodeCounts]:
 
 
 @pytest.fixture
-async def counts(
-    controller: Controller, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[NodeCountRecorder]:
+async def counts(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeCountRecorder]:
     monkeypatch.setattr(node_counts, "POLL_INTERVAL_S", 0.01)
     recorder = NodeCountRecorder(controller.replica)
     running = asyncio.create_task(recorder.run(controller.replica.journal()))
@@ -64,18 +62,13 @@ async def test_absent_and_drifting_nodes_are_counted(
         )
     await controller.replica.nodes.catch_up()
     hour = int(time.time()) // 3600
-    await until(
-        lambda: any(each[1:] == (1, 1) for each in history.read(ROOT, hour, hour + 2, 1)),
-        "both numbers",
-    )
+    await until(lambda: any(each[1:] == (1, 1) for each in history.read(ROOT, hour, hour + 2, 1)), "both numbers")
 
 
 async def test_domain_reports_its_baseline_counts(
     controller: Controller, history: PointHistory[NodeCounts], counts: NodeCountRecorder
 ) -> None:
-    request = domain_pb2.GetDomainRequest(
-        name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-    )
+    request = domain_pb2.GetDomainRequest(name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     replica = controller.replica
     methods = DomainMethods(replica, list, LagRecorder(replica, list), counts)
     assert not (await methods.get_domain(request, as_caller())).domain.HasField("usual_node_counts")

@@ -57,21 +57,16 @@ async def test_outage_is_recorded_but_failover_is_not(root: Controller) -> None:
 async def test_node_availability_is_unknown_during_controller_outages(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
     live = connectivity_pb2.LinkState(
-        mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-        since=timestamp(wall_clock_ms() - 10 * HOUR_MS),
+        mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE, since=timestamp(wall_clock_ms() - 10 * HOUR_MS)
     )
     await report(root, live, LINK_STATE)
     for hours in (3, 1):
         end_ms = wall_clock_ms() - hours * HOUR_MS
-        outage = facts_pb2.ControllerOutage(
-            start_time=timestamp(end_ms - HOUR_MS // 2), end_time=timestamp(end_ms)
-        )
+        outage = facts_pb2.ControllerOutage(start_time=timestamp(end_ms - HOUR_MS // 2), end_time=timestamp(end_ms))
         await root.replica.journal().submit(
             lambda p, outage=outage: p.write(*KEY, outage, principal="controller:x")  # type: ignore[misc]
         )
-    request = availability_pb2.ReportAvailabilityRequest(
-        start_time=timestamp(wall_clock_ms() - 5 * HOUR_MS)
-    )
+    request = availability_pb2.ReportAvailabilityRequest(start_time=timestamp(wall_clock_ms() - 5 * HOUR_MS))
     replies = [reply async for reply in root.stub.ReportAvailability(request)]
     (node,) = (reply.node for reply in replies if reply.HasField("node"))
     assert node.unknown.ToSeconds() == pytest.approx(3600, abs=60)

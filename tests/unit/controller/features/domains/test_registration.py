@@ -49,28 +49,16 @@ def pki(tmp_path: Path) -> CertificateTree:
 @pytest.fixture
 async def root(tmp_path: Path, pki: CertificateTree) -> AsyncIterator[Controller]:
     """A root with TLS, whose CA is offline."""
-    root_key, tls = (
-        Ed25519Signer.generate(),
-        TlsSection(str(pki.controller("global").certificate.parent)),
-    )
+    root_key, tls = (Ed25519Signer.generate(), TlsSection(str(pki.controller("global").certificate.parent)))
     config = config_of(
-        "global-control",
-        "global",
-        tmp_path / "root",
-        root_key.public_key,
-        tls=tls,
-        access=AccessSection("off"),
+        "global-control", "global", tmp_path / "root", root_key.public_key, tls=tls, access=AccessSection("off")
     )
-    async with Controller(
-        config, Ed25519Signer.generate(), [domains.install], scripted=ScriptedLinks()
-    ) as root:
+    async with Controller(config, Ed25519Signer.generate(), [domains.install], scripted=ScriptedLinks()) as root:
         await root.write_genesis(root_key)
         yield root
 
 
-async def register(
-    at: Controller, domain: str = "zone", ca: IssuingCa | None = None, **fields: Any
-) -> Any:
+async def register(at: Controller, domain: str = "zone", ca: IssuingCa | None = None, **fields: Any) -> Any:
     defaults = {"public_key": KEY.public_key, "ca_certificate": ca and to_der(ca.certificate)}
     request = domain_pb2.RegisterChildRequest(domain_id=domain, **defaults | fields)
     return await at.api.register_child(request, ALICE)
@@ -83,9 +71,7 @@ async def replace_ca(at: Controller, domain: str, old: IssuingCa, new: IssuingCa
     await at.write(trust_key(domain), fact)
 
 
-async def test_concurrent_retries_register_and_audit_once(
-    root: Controller, pki: CertificateTree
-) -> None:
+async def test_concurrent_retries_register_and_audit_once(root: Controller, pki: CertificateTree) -> None:
     ca = pki.authorities["zone"]
     await register(root, ca=ca, validate_only=True)
     assert "zone" not in root.state.authority.records
@@ -103,9 +89,7 @@ async def test_concurrent_retries_register_and_audit_once(
     assert (audit.principal, audit.resource) == ("user:alice", "domains/zone")
 
 
-async def test_all_settings_are_accepted_and_a_retry_preserves_later_changes(
-    root: Controller,
-) -> None:
+async def test_all_settings_are_accepted_and_a_retry_preserves_later_changes(root: Controller) -> None:
     spec = domain_pb2.DomainSpec(
         parent="global",
         display_name="Island",
@@ -117,9 +101,7 @@ async def test_all_settings_are_accepted_and_a_retry_preserves_later_changes(
         "level": authority_pb2.AUTHORITY_LEVEL_AUTONOMOUS,
         "master_of_record": "global-control",
         "autonomy": full_autonomy(),
-        "sync": authority_pb2.SyncStrategy(
-            mode="SYNC_MODE_PERIODIC", frequency=timedelta(seconds=1.5), batch_size=50
-        ),
+        "sync": authority_pb2.SyncStrategy(mode="SYNC_MODE_PERIODIC", frequency=timedelta(seconds=1.5), batch_size=50),
     }
     settings["autonomy"].can_deploy_versions = False
     created = (await register(root, spec=spec, **settings)).domain
@@ -132,18 +114,11 @@ async def test_all_settings_are_accepted_and_a_retry_preserves_later_changes(
         kind="DOMAIN_KIND_TENANT",
         conflict_strategy="CONFLICT_STRATEGY_LAST_WRITE_WINS",
     )
-    await root.api.update_domain(
-        domain_pb2.UpdateDomainRequest(domain={"name": created.name, "spec": new_spec}), ALICE
-    )
+    await root.api.update_domain(domain_pb2.UpdateDomainRequest(domain={"name": created.name, "spec": new_spec}), ALICE)
     await root.api.change_authority(
-        domain_pb2.ChangeAuthorityRequest(
-            domain="zone", autonomy=full_autonomy(), sync={"batch_size": 7}
-        ),
-        ALICE,
+        domain_pb2.ChangeAuthorityRequest(domain="zone", autonomy=full_autonomy(), sync={"batch_size": 7}), ALICE
     )
-    await root.api.transfer_authority(
-        domain_pb2.TransferAuthorityRequest(domain="zone", to_controller="island"), ALICE
-    )
+    await root.api.transfer_authority(domain_pb2.TransferAuthorityRequest(domain="zone", to_controller="island"), ALICE)
 
     repeated = (await register(root, spec=spec, **settings)).domain
     record = repeated.authority.record
@@ -151,9 +126,7 @@ async def test_all_settings_are_accepted_and_a_retry_preserves_later_changes(
     assert (record.master_of_record, record.sync.batch_size) == ("island", 7)
 
 
-async def test_a_registered_child_cannot_be_taken_over(
-    root: Controller, pki: CertificateTree
-) -> None:
+async def test_a_registered_child_cannot_be_taken_over(root: Controller, pki: CertificateTree) -> None:
     await register(root, ca=pki.authorities["zone"])
     await register(root, "other")
     await root.declare("rack")
@@ -178,9 +151,7 @@ async def test_concurrent_requests_cannot_share_a_controller_id(root: Controller
     assert root.state.keys.list_granted_domains("shared") == {"one"}
 
 
-async def test_invalid_requests_create_nothing(
-    root: Controller, pki: CertificateTree, tmp_path: Path
-) -> None:
+async def test_invalid_requests_create_nothing(root: Controller, pki: CertificateTree, tmp_path: Path) -> None:
     await register(root, "other", pki.authorities["other"])
     await root.declare("rack")
     foreign = CertificateTree(tmp_path / "foreign", {"global": "", "zone": "global"})
@@ -194,10 +165,7 @@ async def test_invalid_requests_create_nothing(
         ({"ca_certificate": to_der(pki.controller("zone").read().leaf)}, "not a CA certificate"),
         ({"ca": pki.authorities["other"]}, "not a CA certificate of zone"),
         ({"ca": foreign.authorities["zone"]}, "active CA of global"),
-        (
-            {"ca": authority_below(pki.authorities["other"], "zone", pki.made_at)},
-            "active CA of global",
-        ),
+        ({"ca": authority_below(pki.authorities["other"], "zone", pki.made_at)}, "active CA of global"),
     ]
     for fields, message in attempts:
         with pytest.raises(InvalidWrite, match=message):
@@ -207,13 +175,8 @@ async def test_invalid_requests_create_nothing(
     assert "zone" not in root.state.authority.records
 
 
-async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(
-    root: Controller, pki: CertificateTree
-) -> None:
-    old, new = (
-        pki.authorities["zone"],
-        authority_below(pki.authorities["global"], "zone", pki.made_at),
-    )
+async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(root: Controller, pki: CertificateTree) -> None:
+    old, new = (pki.authorities["zone"], authority_below(pki.authorities["global"], "zone", pki.made_at))
     await register(root)
     await register(root, ca=old)
     assert published_cas(root.state, "zone") == [old.certificate]
@@ -222,9 +185,7 @@ async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(
     assert published_cas(root.state, "zone") == [new.certificate]
 
 
-async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(
-    root: Controller, pki: CertificateTree
-) -> None:
+async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(root: Controller, pki: CertificateTree) -> None:
     new = authority_below(pki.root, "global", pki.made_at)
     await replace_ca(root, "global", pki.authorities["global"], new)
     with pytest.raises(InvalidWrite, match="active CA of global"):
@@ -234,16 +195,10 @@ async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(
 
 async def test_retry_does_not_undo_a_key_change(tree: Tree) -> None:
     root, child = tree["global"], tree["a"]
-    prepared = await child.api.prepare_signing_key(
-        signing_key_pb2.PrepareSigningKeyRequest(), ALICE
-    )
-    grant = signing_key_pb2.GrantSigningKeyRequest(
-        controller=child.name, public_key=prepared.public_key
-    )
+    prepared = await child.api.prepare_signing_key(signing_key_pb2.PrepareSigningKeyRequest(), ALICE)
+    grant = signing_key_pb2.GrantSigningKeyRequest(controller=child.name, public_key=prepared.public_key)
     await root.api.grant_signing_key(grant, ALICE)
-    await until(
-        lambda: root.state.keys.is_retired(child.name, "a", child.signer.key_id), "the key change"
-    )
+    await until(lambda: root.state.keys.is_retired(child.name, "a", child.signer.key_id), "the key change")
     for key in (child.signer.public_key, prepared.public_key):
         assert not (await register(root, "a", public_key=key)).receipt.positions
 
@@ -257,9 +212,7 @@ async def test_retry_does_not_revive_a_revoked_or_retired_child(tree: Tree) -> N
             await register(root, replace=replace, reason="retry")
     assert not (await register(root, public_key=OTHER_KEY.public_key)).receipt.positions
 
-    await root.api.retire_domain(
-        domain_pb2.RetireDomainRequest(name="domains/zone", reason="closed"), ALICE
-    )
+    await root.api.retire_domain(domain_pb2.RetireDomainRequest(name="domains/zone", reason="closed"), ALICE)
     with pytest.raises(AlreadyExists, match="is retired"):
         await register(root, public_key=OTHER_KEY.public_key)
 

@@ -81,10 +81,7 @@ async def close_zone(tree: Tree) -> None:
 async def attention(place: Controller) -> dict[str, str]:
     reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
     names = (attention_pb2.AttentionKind.Name(item.kind) for item in reply.items)
-    return {
-        name.removeprefix("ATTENTION_KIND_"): item.cause
-        for name, item in zip(names, reply.items, strict=True)
-    }
+    return {name.removeprefix("ATTENTION_KIND_"): item.cause for name, item in zip(names, reply.items, strict=True)}
 
 
 async def shows(place: Controller, *kinds: str) -> dict[str, str]:
@@ -150,13 +147,9 @@ async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree
     assert await domains(top, as_of_time=before) == ["global", "region", "zone"]
     past = node_pb2.GetNodeRequest(name="nodes/n1", as_of_time=before)
     assert (await top.api.get_node(past, ALICE)).node.domain == "zone"
-    events = await top.api.list_events(
-        node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"]), ALICE
-    )
+    events = await top.api.list_events(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"]), ALICE)
     assert events.events
-    audit = await top.api.list_audit_entries(
-        audit_pb2.ListAuditEntriesRequest(domain="zone"), ALICE
-    )
+    audit = await top.api.list_audit_entries(audit_pb2.ListAuditEntriesRequest(domain="zone"), ALICE)
     assert "CreatePolicy" in str(audit)
     assert top.audited("souverix.v1.DomainService/RetireDomain")
 
@@ -214,17 +207,9 @@ async def test_known_retired_ids_are_rejected_with_a_remedy(tree: Tree) -> None:
             ),
             new_id,
         ),
-        (
-            "CreateJoinToken",
-            enrollment_pb2.CreateJoinTokenRequest(domain="region", spec=controller),
-            new_id,
-        ),
+        ("CreateJoinToken", enrollment_pb2.CreateJoinTokenRequest(domain="region", spec=controller), new_id),
         ("CreateNode", node_pb2.CreateNodeRequest(domain="region", node_id="n1", spec={}), new_id),
-        (
-            "CreateDomain",
-            domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"}),
-            new_id,
-        ),
+        ("CreateDomain", domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"}), new_id),
         ("GetNode", node_pb2.GetNodeRequest(name="nodes/n1"), "souverixctl get history n1"),
     ):
         with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -313,9 +298,7 @@ async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: Tree)
     assert not region.state.keys.has_key(newcomer.name, newcomer.signer.key_id)
 
 
-async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_roles(
-    tmp_path: Path,
-) -> None:
+async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_roles(tmp_path: Path) -> None:
     async with cut_off_zone(tmp_path) as zone:
         top, versions = zone.top, [policy_pb2.PolicySpec(version=each) for each in "12"]
         await zone.lose(Key(ZONE, "policies/p", POLICY), *versions)
@@ -359,11 +342,7 @@ async def test_no_rpc_crashes_on_a_retired_domain(tree: Tree) -> None:
                 continue
             request: Any = message_factory.GetMessageClass(method.input_type)()
             for field in method.input_type.fields:
-                if (
-                    field.name in fields
-                    and field.type == field.TYPE_STRING
-                    and not field.is_repeated
-                ):
+                if field.name in fields and field.type == field.TYPE_STRING and not field.is_repeated:
                     setattr(request, field.name, fields[field.name])
                 elif field.name == "as_of_time" and as_of is not None:
                     request.as_of_time.CopyFrom(as_of)

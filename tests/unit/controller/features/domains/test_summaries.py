@@ -32,9 +32,7 @@ async def region(root: Controller) -> None:
 
 async def register(root: Controller, domain: str, ids: Sequence[str]) -> None:
     desired = node_pb2.DesiredState(components=app("1.4.7"))
-    items = [
-        node_pb2.CreateNodeRequest(node_id=i, domain=domain, desired_state=desired) for i in ids
-    ]
+    items = [node_pb2.CreateNodeRequest(node_id=i, domain=domain, desired_state=desired) for i in ids]
     reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
     assert all(result.status.code == 0 for result in reply.results)
 
@@ -84,21 +82,12 @@ async def test_summaries_include_subdomains(root: Controller) -> None:
     assert reply.HasField("as_of_time")
 
 
-async def test_offline_node_loses_ok_health_but_keeps_failed_health(
-    root: Controller,
-) -> None:
+async def test_offline_node_loses_ok_health_but_keeps_failed_health(root: Controller) -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
     await register(root, "global", ["a", "b"])
     for node, health in (("a", OK), ("b", failed)):
-        await report(
-            root, "global", node, ACTUAL_STATE, node_pb2.ActualState(runtime={"health": health})
-        )
-    for mode, shown in (
-        ("LIVE", OK),
-        ("AUTONOMOUS", UNKNOWN),
-        ("REPLAYING", UNKNOWN),
-        ("DELAYED", OK),
-    ):
+        await report(root, "global", node, ACTUAL_STATE, node_pb2.ActualState(runtime={"health": health}))
+    for mode, shown in (("LIVE", OK), ("AUTONOMOUS", UNKNOWN), ("REPLAYING", UNKNOWN), ("DELAYED", OK)):
         link = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}")
         for node in "ab":
             await report(root, "global", node, LINK_STATE, link)
@@ -108,15 +97,11 @@ async def test_offline_node_loses_ok_health_but_keeps_failed_health(
             assert counts(top.summary.healths, "health") == {shown: 1, failed: 1}
 
 
-async def test_domains_can_be_ordered_by_drift_and_report_its_kind(
-    root: Controller,
-) -> None:
+async def test_domains_can_be_ordered_by_drift_and_report_its_kind(root: Controller) -> None:
     await region(root)
     await register(root, "global", ["g"])
     await register(root, "region-a", ["a", "never-reported"])
-    await report(
-        root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.3"))
-    )
+    await report(root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.3")))
     request = domain_pb2.ListDomainsRequest(view=SUMMARY, drifting_first=True, page_size=1)
     for expected in ("region-a", "global"):
         reply = await root.stub.ListDomains(request)
@@ -126,9 +111,7 @@ async def test_domains_can_be_ordered_by_drift_and_report_its_kind(
     assert not request.page_token
 
 
-async def test_distributions_show_the_most_frequent_values_and_count_the_rest(
-    root: Controller,
-) -> None:
+async def test_distributions_show_the_most_frequent_values_and_count_the_rest(root: Controller) -> None:
     await register(root, "global", [f"n{number}" for number in range(40)])
     for number in range(40):
         actual = node_pb2.ActualState(components=running_app(f"1.0.{max(0, number - 3)}"))
@@ -209,9 +192,7 @@ async def test_cached_summaries_match_freshly_computed_ones(root: Controller) ->
 
     async def shown() -> list[tuple[str, int, int, dict[Any, int]]]:
         reply = await root.stub.ListDomains(request)
-        methods = DomainMethods(
-            root.replica, list, LagRecorder(root.replica, list), NodeCountRecorder(root.replica)
-        )
+        methods = DomainMethods(root.replica, list, LagRecorder(root.replica, list), NodeCountRecorder(root.replica))
         anew = await methods.list_domains(request, as_caller())
         for domains in (reply.domains, anew.domains):
             for each in domains:
@@ -219,21 +200,14 @@ async def test_cached_summaries_match_freshly_computed_ones(root: Controller) ->
                 each.summary.drift.ClearField("stale_by")
         assert list(reply.domains) == list(anew.domains)
         return [
-            (
-                d.id,
-                d.summary.node_count,
-                d.summary.subtree_node_count,
-                counts(d.summary.versions.values, "value"),
-            )
+            (d.id, d.summary.node_count, d.summary.subtree_node_count, counts(d.summary.versions.values, "value"))
             for d in reply.domains
         ]
 
     await region(root)
     await register(root, "region-a", ["a", "b"])
     assert await shown() == [("global", 0, 2, {}), ("region-a", 2, 2, {})]
-    await report(
-        root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1"))
-    )
+    await report(root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1")))
     assert await shown() == [("global", 0, 2, {"1": 1}), ("region-a", 2, 2, {"1": 1})]
     assert await shown() == [("global", 0, 2, {"1": 1}), ("region-a", 2, 2, {"1": 1})]
     await register(root, "global", ["g"])
@@ -245,9 +219,7 @@ async def test_cached_summaries_match_freshly_computed_ones(root: Controller) ->
 
 
 async def test_paths_only_lists_the_same_domains_and_rejects_filters(root: Controller) -> None:
-    await root.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="a", spec={"parent": "global"})
-    )
+    await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="a", spec={"parent": "global"}))
     request = domain_pb2.ListDomainsRequest(domain="global", include_subtree=True)
     full = (await root.stub.ListDomains(request)).domains
     request.paths_only = True

@@ -29,34 +29,25 @@ class Tree:
 async def tree(federation: Federation) -> Tree:
     top = await federation.start_root()
     region = await federation.start_below(
-        top,
-        "region-a-control",
-        "region-a",
-        autonomy=authority_pb2.Autonomy(can_operate_isolated=True),
+        top, "region-a-control", "region-a", autonomy=authority_pb2.Autonomy(can_operate_isolated=True)
     )
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
     await top.receive_from(region)
     return Tree(top, region, zone)
 
 
-def transfer(
-    to: str, domain: str = "edge-zone-a1", **fields: object
-) -> domain_pb2.TransferAuthorityRequest:
+def transfer(to: str, domain: str = "edge-zone-a1", **fields: object) -> domain_pb2.TransferAuthorityRequest:
     return domain_pb2.TransferAuthorityRequest(domain=domain, to_controller=to, **fields)  # type: ignore[arg-type]
 
 
 async def authority_of(controller: Controller, domain: str) -> domain_pb2.DomainAuthority:
     request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
-    authority: domain_pb2.DomainAuthority = (
-        await controller.api.get_domain(request, as_caller())
-    ).domain.authority
+    authority: domain_pb2.DomainAuthority = (await controller.api.get_domain(request, as_caller())).domain.authority
     return authority
 
 
 async def test_planned_transfer_waits_for_the_release_and_increments_the_term(tree: Tree) -> None:
-    begun = await tree.region.api.transfer_authority(
-        transfer("region-a-control", reason="maintenance"), as_caller()
-    )
+    begun = await tree.region.api.transfer_authority(transfer("region-a-control", reason="maintenance"), as_caller())
     assert begun.domain.authority.record.master_of_record == "edge-zone-a1-control"
     assert begun.domain.authority.record.next_master == "region-a-control"
     assert begun.receipt.domain == "edge-zone-a1"
@@ -74,12 +65,8 @@ async def test_planned_transfer_waits_for_the_release_and_increments_the_term(tr
     assert tree.zone.state.authority.records["edge-zone-a1"] == record
 
 
-async def test_transfer_from_the_parents_own_controller_completes_immediately(
-    tree: Tree,
-) -> None:
-    await tree.region.api.transfer_authority(
-        transfer("region-a-control", force=True, reason="site lost"), as_caller()
-    )
+async def test_transfer_from_the_parents_own_controller_completes_immediately(tree: Tree) -> None:
+    await tree.region.api.transfer_authority(transfer("region-a-control", force=True, reason="site lost"), as_caller())
     back = await tree.region.api.transfer_authority(transfer("edge-zone-a1-control"), as_caller())
     assert back.domain.authority.record.master_of_record == "edge-zone-a1-control"
     assert back.domain.authority.record.term == 3
@@ -88,9 +75,7 @@ async def test_transfer_from_the_parents_own_controller_completes_immediately(
 
 async def test_forced_transfer_requires_a_reason_and_completes_immediately(tree: Tree) -> None:
     with pytest.raises(InvalidWrite, match="reason is required"):
-        await tree.region.api.transfer_authority(
-            transfer("region-a-control", force=True), as_caller()
-        )
+        await tree.region.api.transfer_authority(transfer("region-a-control", force=True), as_caller())
     done = await tree.region.api.transfer_authority(
         transfer("region-a-control", force=True, reason="site lost"), as_caller()
     )
@@ -99,9 +84,7 @@ async def test_forced_transfer_requires_a_reason_and_completes_immediately(tree:
     assert done.domain.authority.record.term == 2
 
 
-async def test_release_for_a_cancelled_transfer_does_not_complete_a_later_one(
-    tree: Tree,
-) -> None:
+async def test_release_for_a_cancelled_transfer_does_not_complete_a_later_one(tree: Tree) -> None:
     region, zone = tree.region, tree.zone
     await region.api.transfer_authority(transfer("region-a-control"), as_caller())
     await zone.receive_from(region)
@@ -115,16 +98,11 @@ async def test_release_for_a_cancelled_transfer_does_not_complete_a_later_one(
 
     assert again.domain.authority.record.next_master == "global-control"
     record = region.state.authority.records["edge-zone-a1"]
-    assert (record.master_of_record, record.next_master) == (
-        "edge-zone-a1-control",
-        "global-control",
-    )
+    assert (record.master_of_record, record.next_master) == ("edge-zone-a1-control", "global-control")
     await zone.receive_from(region)
     await until(lambda: len(zone.audited("authority.released")) == 2, "the second release")
     await region.receive_from(zone)
-    await until(
-        lambda: region.state.authority.records["edge-zone-a1"].master_of_record == "global-control"
-    )
+    await until(lambda: region.state.authority.records["edge-zone-a1"].master_of_record == "global-control")
 
 
 async def test_release_found_after_a_restart_is_still_processed(tree: Tree) -> None:
@@ -134,18 +112,11 @@ async def test_release_found_after_a_restart_is_still_processed(tree: Tree) -> N
     await tree.region.receive_from(tree.zone)
     await tree.region.stop()
     await tree.region.start()
-    await until(
-        lambda: (
-            tree.region.state.authority.records["edge-zone-a1"].master_of_record
-            == "region-a-control"
-        )
-    )
+    await until(lambda: tree.region.state.authority.records["edge-zone-a1"].master_of_record == "region-a-control")
     assert len(tree.region.audited("authority.transferred")) == 1
 
 
-async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
     tree.top.scripted.up.add("region-a-control")
     done = await tree.top.api.transfer_authority(transfer("global-control"), as_caller())
@@ -153,9 +124,7 @@ async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(
     assert tree.region.state.authority.records["edge-zone-a1"].next_master == "global-control"
 
 
-async def test_autonomy_does_not_allow_transferring_another_controllers_authority(
-    tree: Tree,
-) -> None:
+async def test_autonomy_does_not_allow_transferring_another_controllers_authority(tree: Tree) -> None:
     await tree.top.api.transfer_authority(
         transfer("global-control", "region-a", force=True, reason="take over"), as_caller()
     )
@@ -175,9 +144,7 @@ async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
     with pytest.raises(WrongState, match="already the master-of-record of edge-zone-a1"):
         await call(transfer("edge-zone-a1-control"), as_caller())
     with pytest.raises(InvalidWrite, match="neither region-a nor one of its ancestors"):
-        await tree.top.api.transfer_authority(
-            transfer("edge-zone-a1-control", "region-a"), as_caller()
-        )
+        await tree.top.api.transfer_authority(transfer("edge-zone-a1-control", "region-a"), as_caller())
     with pytest.raises(EtagMismatch):
         await call(transfer("region-a-control", etag="other"), as_caller())
 
@@ -185,27 +152,19 @@ async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
 async def test_etag_changes_with_the_record_and_exists_for_the_root(tree: Tree) -> None:
     before = await authority_of(tree.region, "edge-zone-a1")
     assert list(before.term_path) == [1, 1, 1]
-    await tree.region.api.transfer_authority(
-        transfer("region-a-control", etag=before.etag), as_caller()
-    )
+    await tree.region.api.transfer_authority(transfer("region-a-control", etag=before.etag), as_caller())
     assert (await authority_of(tree.region, "edge-zone-a1")).etag != before.etag
     assert (await authority_of(tree.top, "global")).etag
 
 
 async def test_retry_and_validate_only_write_nothing(tree: Tree) -> None:
     region = tree.region
-    only_checked = await region.api.transfer_authority(
-        transfer("region-a-control", validate_only=True), as_caller()
-    )
+    only_checked = await region.api.transfer_authority(transfer("region-a-control", validate_only=True), as_caller())
     assert only_checked.domain.authority.record.next_master == "region-a-control"
     assert region.state.authority.records["edge-zone-a1"].next_master == ""
-    first = await region.api.transfer_authority(
-        transfer("region-a-control", request_id="r1"), as_caller()
-    )
+    first = await region.api.transfer_authority(transfer("region-a-control", request_id="r1"), as_caller())
     offset = region.state.next_offset
-    second = await region.api.transfer_authority(
-        transfer("region-a-control", request_id="r1"), as_caller()
-    )
+    second = await region.api.transfer_authority(transfer("region-a-control", request_id="r1"), as_caller())
     assert second.receipt.repeated_request
     assert second.domain.authority.record == first.domain.authority.record
     assert region.state.next_offset == offset

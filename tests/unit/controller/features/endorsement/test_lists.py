@@ -56,9 +56,7 @@ def importing(at: Controller, domain: str, *lines: str, header: str = "node,fing
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """A controller with the domains north and south. Alice is the admin of north."""
-    async with root_served(
-        tmp_path / "root", access=AccessSection("enforce", ("user:admin",))
-    ) as root:
+    async with root_served(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as root:
         for domain in ("north", "south"):
             await run(root, f"create domain {domain} --parent global")
         await run(root, "create role-binding north --role domain-admin --member user:alice")
@@ -83,11 +81,7 @@ async def test_manufacturer_file_can_be_imported_unmodified(root: Controller) ->
         "sn-a",
         NodeSpec(labels={"rack": "7"}, tags=["till", "eu"]),
     )
-    assert hardware.find_listing(root.state, "global", fingerprint(second)) == (
-        "south",
-        "sn-b",
-        NodeSpec(),
-    )
+    assert hardware.find_listing(root.state, "global", fingerprint(second)) == ("south", "sn-b", NodeSpec())
 
 
 async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Controller) -> None:
@@ -111,18 +105,14 @@ async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Contr
         assert f"line {number}: {problem}" in said
     taking = importing(root, "north", f"theirs,{key(5)}") + " --replace"
     assert "is already in use" in await run(root, taking, "alice", fails=True)
-    both = importing(
-        root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain"
-    )
+    both = importing(root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain")
     assert "line 3, for domain south" in await run(root, both, "alice", fails=True)
     assert "no endorsement keys" in await run(root, "get endorsement-keys", "alice")
 
 
 async def test_node_name_maps_to_one_key(root: Controller) -> None:
     requests = (
-        endorsement_pb2.ImportEndorsementKeysRequest(
-            domain="north", entries=[{"node": "a", "fingerprint": key(n)}]
-        )
+        endorsement_pb2.ImportEndorsementKeysRequest(domain="north", entries=[{"node": "a", "fingerprint": key(n)}])
         for n in range(2)
     )
     calls = (root.api.import_endorsement_keys(each, as_caller("user:admin")) for each in requests)
@@ -154,9 +144,7 @@ async def test_twin_reflects_the_current_and_historical_list(root: Controller) -
         return "boxed" in await run(root, "get nodes --filter 'keys = UNPROVED_TPM'")
 
     await until(is_found, "the node's row")
-    past = await call(
-        root, "GetNode", "user:admin", name="nodes/boxed", as_of_time=timestamp(then_ms)
-    )
+    past = await call(root, "GetNode", "user:admin", name="nodes/boxed", as_of_time=timestamp(then_ms))
     assert past.node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_HARDWARE
 
 
@@ -166,23 +154,15 @@ async def test_domain_cannot_lift_an_inherited_requirement(root: Controller) -> 
     assert "because its ancestor global requires them" in said
 
 
-async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(
-    root: Controller, tmp_path: Path
-) -> None:
+async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(root: Controller, tmp_path: Path) -> None:
     manufacturer, public = Manufacturer(), new_tls_key().public_key()
     (tmp_path / "root.der").write_bytes(to_der(manufacturer.root))
 
     def trusting() -> list[str]:
         proof = (manufacturer.certify(public), (), public, wall_clock_ms())
-        return [
-            each
-            for each in ("north", "south")
-            if hardware.verify_manufacturer(root.state, each, *proof).id
-        ]
+        return [each for each in ("north", "south") if hardware.verify_manufacturer(root.state, each, *proof).id]
 
-    await run(
-        root, f"create tpm-manufacturer north/acme --certificates {tmp_path}/root.der", "alice"
-    )
+    await run(root, f"create tpm-manufacturer north/acme --certificates {tmp_path}/root.der", "alice")
     assert trusting() == ["north"]
     await run(root, f"create tpm-manufacturer global/acme --certificates {tmp_path}/root.der")
     await run(root, "delete tpm-manufacturer global/acme", "alice", fails=True)
@@ -198,26 +178,18 @@ async def test_bundle_as_large_as_infineons_is_accepted(root: Controller, tmp_pa
         (tmp_path / "cas.pem").write_text("# A comment\n".join(ca.pem for ca in (root_ca, *bundle)))
         await run(root, f"{verb} tpm-manufacturer global/large --certificates {tmp_path}/cas.pem")
     leaf = Certified("tpm", cas[-1], EK)
-    verdict = hardware.verify_manufacturer(
-        root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms()
-    )
+    verdict = hardware.verify_manufacturer(root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms())
     assert verdict.id == "large"
 
 
-async def test_rejection_reason_comes_from_the_issuing_manufacturer(
-    root: Controller, tmp_path: Path
-) -> None:
+async def test_rejection_reason_comes_from_the_issuing_manufacturer(root: Controller, tmp_path: Path) -> None:
     cas = {name: Certified(unsorted_name(name)) for name in ("first", "second", "third")}
     for name, ca in cas.items():
         (tmp_path / "ca.pem").write_text(ca.pem)
         await run(root, f"create tpm-manufacturer global/{name} --certificates {tmp_path}/ca.pem")
     leaf = Certified("tpm", cas["second"], EK, years=(2000, 2010))
-    verdict = hardware.verify_manufacturer(
-        root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms()
-    )
-    assert verdict == hardware.ManufacturerVerdict(
-        error="the certificate expired at 2010-01-01T00:00:00Z"
-    )
+    verdict = hardware.verify_manufacturer(root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms())
+    assert verdict == hardware.ManufacturerVerdict(error="the certificate expired at 2010-01-01T00:00:00Z")
 
 
 async def test_certificate_that_is_not_strict_der_can_be_registered(root: Controller) -> None:
@@ -235,14 +207,9 @@ async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None
         top = tree["global"]
         for domain in ("zone", "b"):
             await in_sync(top, domain)
-        listing: dict[str, Any] = {
-            "entries": [{"node": "n1", "fingerprint": key(1)}],
-            "durable_at": "global",
-        }
+        listing: dict[str, Any] = {"entries": [{"node": "n1", "fingerprint": key(1)}], "durable_at": "global"}
         await call(top, "ImportEndorsementKeys", domain="zone", **listing)
-        assert "registered in zone" in await refusal(
-            top, "ImportEndorsementKeys", domain="b", **listing
-        )
+        assert "registered in zone" in await refusal(top, "ImportEndorsementKeys", domain="b", **listing)
         assert hardware.find_listing(top.state, "global", key(1)) is None
 
         zone = await moved(tree)
@@ -251,9 +218,7 @@ async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None
         assert [each.domain for each in hardware.iter_listings(top.state, key(1))] == ["zone-b"]
 
 
-async def test_join_command_points_to_the_zone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_join_command_points_to_the_zone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with rotating.tree_in(tmp_path, monkeypatch) as tree:
         request = enrollment_pb2.CreateJoinTokenRequest(
             domain=rotating.ZONE, spec={"kind": "ENROLLMENT_KIND_NODE"}, validate_only=True
@@ -261,7 +226,5 @@ async def test_join_command_points_to_the_zone(
         reply = await asyncio.to_thread(tree.operator.call, request, rotating.ROOT)
         address = tree.federation.enrollment_address(rotating.ZONE)
         digest = hashlib.sha256(to_der(tree.credentials(rotating.ZONE).roots[0])).hexdigest()
-        assert reply.tpm_join_command.endswith(
-            f"--enrollment {address} --root-fingerprint {digest}"
-        )
+        assert reply.tpm_join_command.endswith(f"--enrollment {address} --root-fingerprint {digest}")
         assert not reply.secret

@@ -66,9 +66,7 @@ async def test_token_is_valid_for_one_certificate(zone: Enrolling, tmp_path: Pat
     assert record.principal == f"token:{token.split('.')[1]}"
 
 
-async def test_machine_with_a_future_dated_certificate_can_reuse_its_token(
-    zone: Enrolling,
-) -> None:
+async def test_machine_with_a_future_dated_certificate_can_reuse_its_token(zone: Enrolling) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     assert isinstance(await enroll([zone.address], zone.pinned, token, "edge-7", key), IssuedChain)
     now = utc_now()
@@ -120,9 +118,7 @@ async def test_expired_or_revoked_token_is_rejected(zone: Enrolling) -> None:
     assert reply.token.state == enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
     reason = await refused(zone.enroll(back, "edge-7", new_tls_key()))
     assert reason == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_REVOKED")
-    listed = await zone.stub.ListJoinTokens(
-        enrollment_pb2.ListJoinTokensRequest(states=["JOIN_TOKEN_STATE_OPEN"])
-    )
+    listed = await zone.stub.ListJoinTokens(enrollment_pb2.ListJoinTokensRequest(states=["JOIN_TOKEN_STATE_OPEN"]))
     assert not listed.tokens
 
 
@@ -160,23 +156,15 @@ async def test_unbound_token_cannot_claim_an_existing_node(zone: Enrolling) -> N
 
 async def test_pending_enrollment_waits_for_user_approval(zone: Enrolling) -> None:
     token, key = await zone.token(kind=RELAY, needs_approval=True), new_tls_key()
-    assert isinstance(
-        await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval
-    )
-    assert isinstance(
-        await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval
-    )
+    assert isinstance(await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval)
+    assert isinstance(await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval)
     (record,) = zone.audited("enrollment.requested")
     assert record.principal == f"token:{token.split('.')[1]}"
     assert record.resource == f"domains/{DOMAIN}/enrollments/relay-7"
-    listed = await zone.stub.ListEnrollments(
-        enrollment_pb2.ListEnrollmentsRequest(stages=["ENROLLMENT_STAGE_PENDING"])
-    )
+    listed = await zone.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest(stages=["ENROLLMENT_STAGE_PENDING"]))
     (waiting,) = listed.enrollments
     assert (waiting.node, waiting.stage) == ("relay-7", enrollment_pb2.ENROLLMENT_STAGE_PENDING)
-    approval = enrollment_pb2.ApproveEnrollmentRequest(
-        name=waiting.name, etag=waiting.etag, reason="mine"
-    )
+    approval = enrollment_pb2.ApproveEnrollmentRequest(name=waiting.name, etag=waiting.etag, reason="mine")
     approved = (await zone.stub.ApproveEnrollment(approval)).enrollment
     assert (approved.decide_principal, approved.reason) == ("user:operator", "mine")
     issued = await enroll([zone.address], zone.pinned, token, "relay-7", key)
@@ -248,15 +236,11 @@ async def test_enrollment_listener_and_main_api_serve_separate_services(zone: En
 def expired(zone: Enrolling, name: str, days: float, kind: Kind = Kind.NODE) -> Credentials:
     """Credentials that ended so many days ago."""
     begun = utc_now() - timedelta(days=days, hours=1)
-    directory = zone.federation.certificates.issue(
-        DOMAIN, kind, name, at=begun, lifetime=timedelta(hours=1)
-    )
+    directory = zone.federation.certificates.issue(DOMAIN, kind, name, at=begun, lifetime=timedelta(hours=1))
     return TrustFiles.in_directory(directory).read()
 
 
-async def test_machine_recovers_a_certificate_that_expired_while_offline(
-    zone: Enrolling,
-) -> None:
+async def test_machine_recovers_a_certificate_that_expired_while_offline(zone: Enrolling) -> None:
     old, key = expired(zone, "edge-7", days=60), new_tls_key()
     issued = await recover([zone.address], old, key)
     leaf = issued.certificates[0]
@@ -277,10 +261,7 @@ async def test_recovery_requires_proof_within_the_grace_period(zone: Enrolling) 
         request = new_csr(new_tls_key())
         call = zone.join.RecoverCertificate(
             join_pb2.RecoverCertificateRequest(
-                certificate=to_der(shown.leaf),
-                request=request,
-                nonce=used,
-                signature=sign(signer, used, request),
+                certificate=to_der(shown.leaf), request=request, nonce=used, signature=sign(signer, used, request)
             )
         )
         return (await refused(call))[1]
@@ -301,9 +282,7 @@ async def test_replaced_machine_cannot_recover_with_its_old_key(zone: Enrolling)
         await recover([zone.address], old, new_tls_key())
 
 
-async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_by_token(
-    zone: Enrolling,
-) -> None:
+async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_by_token(zone: Enrolling) -> None:
     old = expired(zone, "edge-7", days=1)
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(
@@ -335,10 +314,7 @@ async def test_nonce_is_single_use(zone: Enrolling) -> None:
     begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
     request = new_csr(new_tls_key())
     recovery = join_pb2.RecoverCertificateRequest(
-        certificate=to_der(old.leaf),
-        request=request,
-        nonce=begun.nonce,
-        signature=sign(old.key, begun.nonce, request),
+        certificate=to_der(old.leaf), request=request, nonce=begun.nonce, signature=sign(old.key, begun.nonce, request)
     )
     await zone.join.RecoverCertificate(recovery)
     assert (await refused(zone.join.RecoverCertificate(recovery)))[1] == "RECOVERY_NONCE_UNKNOWN"
@@ -346,11 +322,7 @@ async def test_nonce_is_single_use(zone: Enrolling) -> None:
 
 # Whatever is sent.
 
-CLEAN = {
-    grpc.StatusCode.INVALID_ARGUMENT,
-    grpc.StatusCode.PERMISSION_DENIED,
-    grpc.StatusCode.UNAUTHENTICATED,
-}
+CLEAN = {grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED}
 MUTATIONS = 300
 
 
@@ -371,9 +343,7 @@ def mutated(chance: random.Random, data: bytes) -> bytes:
     return bytes(changed) if changed != data else data + b"\0"
 
 
-async def test_arbitrary_input_returns_a_well_formed_status(
-    zone: Enrolling, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_arbitrary_input_returns_a_well_formed_status(zone: Enrolling, monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests near to good ones: nothing takes effect, and the good one does afterwards."""
     monkeypatch.setattr(AttemptLimiter, "wait_s", lambda *_: 0.0)
     chance, token, key = random.Random(1), await zone.token(node="edge-7"), new_tls_key()

@@ -82,9 +82,7 @@ def children(parent: Enrolling) -> dict[str, str]:
     return get_child_controllers(parent.replica.config, parent.replica.state)
 
 
-async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(
-    tmp_path: Path,
-) -> None:
+async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(tmp_path: Path) -> None:
     federation, child = laid_out(tmp_path), Child()
     async with enrolling(federation) as parent:
         level = authority_pb2.AUTHORITY_LEVEL_REGIONAL
@@ -96,18 +94,14 @@ async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(
         state = parent.replica.state
         assert children(parent) == {"region-a-control": "region-a"}
         assert state.authority.records["region-a"].level == level
-        assert state.keys.find_domains_of_key("region-a-control", child.signer.key_id) == {
-            "region-a"
-        }
+        assert state.keys.find_domains_of_key("region-a-control", child.signer.key_id) == {"region-a"}
         assert published_cas(state, "region-a") == [parse_der(grant.certificates[0])]
         assert list(grant.parent_addresses) == [federation.address(DOMAIN)]
         [audited] = parent.audited("controller.joined")
         assert audited.details["key_id"] == child.signer.key_id
 
 
-async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(
-    tmp_path: Path,
-) -> None:
+async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(tmp_path: Path) -> None:
     federation = laid_out(tmp_path)
     with federation.config_path(DOMAIN).open("a") as settings:
         settings.write('\n[[downstream.domains]]\ndomain = "zone-1"\nbatch_size = 7\n')
@@ -188,10 +182,7 @@ async def test_token_of_the_wrong_kind_is_rejected_and_stays_unused(parent: Enro
     with pytest.raises(JoinRejected, match="JOIN_TOKEN_WRONG_KIND"):
         await Child().join(for_node)
     as_user = join_pb2.JoinUserRequest(token=for_node.secret, request=new_csr(new_tls_key()))
-    for call in (
-        parent.join.JoinUser(as_user),
-        parent.enroll(for_child.secret, "n", new_tls_key()),
-    ):
+    for call in (parent.join.JoinUser(as_user), parent.enroll(for_child.secret, "n", new_tls_key())):
         assert await reason_of(call) == "JOIN_TOKEN_WRONG_KIND"
     await Child().join(for_child)
     assert (await parent.enroll(for_node.secret, "n", new_tls_key())).HasField("issued")
@@ -210,9 +201,7 @@ async def test_token_of_the_wrong_kind_is_rejected_and_stays_unused(parent: Enro
         (NODE, {"max_uses": 10_001}, "max_uses"),
     ],
 )
-def test_token_spec_accepts_only_the_fields_of_its_kind(
-    kind: Any, spec: dict[str, Any], wrong: str
-) -> None:
+def test_token_spec_accepts_only_the_fields_of_its_kind(kind: Any, spec: dict[str, Any], wrong: str) -> None:
     with pytest.raises(InvalidWrite, match=f"spec.{wrong}"):
         check_spec(request_for(kind, **spec).spec)
 

@@ -29,14 +29,7 @@ def test_nonce_from_another_issuer_is_rejected() -> None:
     given = NonceIssuer(b"k" * 32)
     nonce = given.issue(CHANCE, T0_MS)
     later = (T0_MS + NONCE_LIFETIME_MS).to_bytes(8) + nonce[8:]
-    for wrong in (
-        b"",
-        bytes(32),
-        nonce[:-1],
-        nonce + b"\0",
-        later,
-        NonceIssuer(b"x" * 32).issue(CHANCE, T0_MS),
-    ):
+    for wrong in (b"", bytes(32), nonce[:-1], nonce + b"\0", later, NonceIssuer(b"x" * 32).issue(CHANCE, T0_MS)):
         with pytest.raises(EnrollmentRejected):
             given.check(wrong, T0_MS)
 

@@ -23,9 +23,7 @@ async def test_relay_rejects_a_node_token_and_leaves_it_unused(tmp_path: Path) -
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         settings = re.sub(r"(?m)^# (\w+ = )", r"\1", SAMPLE.read_text())
         settings = settings.replace("192.0.2.7:7444", zone.address)
-        (tmp_path / "relay.toml").write_text(
-            settings.replace("/var/lib/souverix-relay", str(tmp_path))
-        )
+        (tmp_path / "relay.toml").write_text(settings.replace("/var/lib/souverix-relay", str(tmp_path)))
         command = ["enroll", "--config", str(tmp_path / "relay.toml")]
         command += ["--root-fingerprint", zone.pinned.fingerprint, "--token"]
         of_node, of_relay = await zone.token(), await zone.token(RELAY)

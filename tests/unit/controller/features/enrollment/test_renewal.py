@@ -26,13 +26,7 @@ from souverix.node.link.renewing import Renewer
 from souverix.trust.ca import new_csr
 from souverix.trust.certificates import fingerprint, to_der
 from souverix.trust.channels import ClientTls
-from souverix.trust.files import (
-    Credentials,
-    TrustFiles,
-    read_ca,
-    write_identity,
-    write_roots,
-)
+from souverix.trust.files import Credentials, TrustFiles, read_ca, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
@@ -75,9 +69,7 @@ async def asked(
         reply: renewal_pb2.RenewCertificateResponse
         reply = await Stub(channel).RenewCertificate(
             renewal_pb2.RenewCertificateRequest(
-                certificate=to_der(of.leaf),
-                request=request,
-                signature=sign(signer or of.key, b"", request),
+                certificate=to_der(of.leaf), request=request, signature=sign(signer or of.key, b"", request)
             ),
             timeout=20,
         )
@@ -111,17 +103,13 @@ async def test_machine_renews_only_after_two_thirds_of_the_lifetime(
     assert record.details["fingerprint"] == fingerprint(renewed.leaf)
 
 
-async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(
-    zone: Enrolling,
-) -> None:
+async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enrolling) -> None:
     directory = leaf(zone, "edge-7", DAY * 0.7)
     stolen = read(directory)
     assert await renewer(zone, directory, "edge-7").renew()
     taken = read(directory)
     revocation = await zone.stub.RevokeCertificate(
-        revocation_pb2.RevokeCertificateRequest(
-            fingerprint=fingerprint(stolen.leaf), reason="stolen"
-        )
+        revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(stolen.leaf), reason="stolen")
     )
     assert revocation.revocation.spec.principal == "", "it was not issued here"
     _, info, text = await refusal(asked(zone, taken, taken))
@@ -130,18 +118,12 @@ async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(
     # Of what was issued here it is known whose it is, by its fingerprint alone.
     spec = (
         await zone.stub.RevokeCertificate(
-            revocation_pb2.RevokeCertificateRequest(
-                fingerprint=fingerprint(taken.leaf), reason="stolen"
-            )
+            revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(taken.leaf), reason="stolen")
         )
     ).revocation.spec
     assert spec.principal == "node:edge-7"
-    listed = await zone.stub.ListRevocations(
-        revocation_pb2.ListRevocationsRequest(principal="node:edge-7")
-    )
-    assert [each.spec.certificates.fingerprint for each in listed.revocations] == [
-        fingerprint(taken.leaf)
-    ]
+    listed = await zone.stub.ListRevocations(revocation_pb2.ListRevocationsRequest(principal="node:edge-7"))
+    assert [each.spec.certificates.fingerprint for each in listed.revocations] == [fingerprint(taken.leaf)]
 
 
 async def test_machine_automatically_recovers_an_expired_certificate(zone: Enrolling) -> None:
@@ -173,15 +155,11 @@ async def renewed_by(zone: Enrolling) -> Credentials:
     return used.current
 
 
-async def test_controller_renews_its_future_dated_certificate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_controller_renews_its_future_dated_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
-        own = certificates.issue(
-            DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, lifetime=7 * DAY
-        )
+        own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, lifetime=7 * DAY)
         made_ahead = read(own).leaf
         (await renewed_by(zone)).verify(utc_now())
         assert read(own).leaf == made_ahead
@@ -204,16 +182,12 @@ async def test_only_a_relay_can_forward_another_machines_renewal(zone: Enrolling
 async def test_missing_ca_is_not_audited_as_a_rejection() -> None:
     service = RenewalService(DOMAIN, None, None, None)
     with pytest.raises(ServiceError, match="has no CA") as caught:
-        await service.renew_certificate(
-            renewal_pb2.RenewCertificateRequest(), Caller("node:n1", "here")
-        )
+        await service.renew_certificate(renewal_pb2.RenewCertificateRequest(), Caller("node:n1", "here"))
     assert caught.value.reason == "CA_UNAVAILABLE"
     assert as_rejection(caught.value) is None
 
 
-async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
-    zone: Enrolling, tmp_path: Path
-) -> None:
+async def test_child_domain_client_cannot_get_a_parent_domain_certificate(zone: Enrolling, tmp_path: Path) -> None:
     """Else whoever holds the authority of a domain below could name nodes of all the others."""
     now = utc_now()
     above = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
@@ -224,13 +198,9 @@ async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = DOMAIN
         await Stub(channel).CreateDomain(creation)
-    known = facts_pb2.CertificateAuthority(
-        domain="region-a", certificates=[to_der(below.certificate)]
-    )
+    known = facts_pb2.CertificateAuthority(domain="region-a", certificates=[to_der(below.certificate)])
     await zone.replica.journal().submit(
-        lambda p: p.write(
-            "region-a", "domains/region-a", CERTIFICATE_AUTHORITY, known, principal="user:test"
-        )
+        lambda p: p.write("region-a", "domains/region-a", CERTIFICATE_AUTHORITY, known, principal="user:test")
     )
     key = new_tls_key()
     issued = below.issue(key.public_key(), Kind.NODE, "n1", now)
@@ -244,9 +214,7 @@ async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
 
 async def test_concurrent_renewals_cannot_bypass_the_rate_limit(zone: Enrolling) -> None:
     due = read(leaf(zone, "due", DAY * 0.7))
-    answers = await asyncio.gather(
-        *(asked(zone, due, due) for _ in range(12)), return_exceptions=True
-    )
+    answers = await asyncio.gather(*(asked(zone, due, due) for _ in range(12)), return_exceptions=True)
     assert sum(not isinstance(each, BaseException) for each in answers) == 6
     assert len(zone.audited("certificate.renewed")) == 6
 
@@ -268,11 +236,7 @@ async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
         certificates = zone.federation.certificates
         address = zone.federation.address(DOMAIN)
         own = certificates.issue(
-            DOMAIN,
-            Kind.CONTROLLER,
-            "global-control",
-            at=utc_now() - DAY,
-            lifetime=DAY + timedelta(minutes=5),
+            DOMAIN, Kind.CONTROLLER, "global-control", at=utc_now() - DAY, lifetime=DAY + timedelta(minutes=5)
         )
         old = fingerprint(read(own).leaf)
         new = (await renewed_by(zone)).leaf
@@ -287,13 +251,7 @@ async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
 
 @pytest.mark.parametrize(
     ("age_h", "pause_h", "is_renewed", "allowed_h"),
-    [
-        (1, 6, False, 6),
-        (1, 168, False, 15),
-        (12, 2, False, 2),
-        (12, 6, True, 6),
-        (12, 168, True, 16),
-    ],
+    [(1, 6, False, 6), (1, 168, False, 15), (12, 2, False, 2), (12, 6, True, 6), (12, 168, True, 16)],
 )
 async def test_scheduled_machine_renews_before_going_offline_or_reconnects_before_expiry(
     zone: Enrolling, age_h: int, pause_h: int, is_renewed: bool, allowed_h: int

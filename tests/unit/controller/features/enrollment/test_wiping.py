@@ -34,9 +34,7 @@ def certificate(zone: Enrolling, name: str, kind: Kind = Kind.NODE) -> Credentia
 
 async def begin_emergency(zone: Enrolling, node: str) -> None:
     transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
-    request = node_pb2.TransitionNodeRequest(
-        name=f"nodes/{node}", transition=transition, reason="stolen"
-    )
+    request = node_pb2.TransitionNodeRequest(name=f"nodes/{node}", transition=transition, reason="stolen")
     await zone.stub.TransitionNode(request)
 
 
@@ -70,9 +68,7 @@ async def test_only_emergency_decommissioning_issues_a_wipe_order(zone: Enrollin
     person = certificate(zone, "edge-7", Kind.USER)
     assert await order(zone, lost) == "WIPE_NOT_REQUESTED"
     revoked = revocation_pb2.RevokedIdentity(principal="user:edge-7")
-    await zone.stub.RevokeCertificate(
-        revocation_pb2.RevokeCertificateRequest(identity=revoked, reason="lost")
-    )
+    await zone.stub.RevokeCertificate(revocation_pb2.RevokeCertificateRequest(identity=revoked, reason="lost"))
     await begin_emergency(zone, "edge-7")
     assert (await order(zone, lost)).startswith("global/nodes/edge-7/")
     for shown in (other, person):

@@ -50,9 +50,7 @@ async def refused(call: Any, words: str) -> grpc.StatusCode:
 class Site:
     """The controller, and a relay through which machines link."""
 
-    def __init__(
-        self, zone: Enrolling, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]
-    ) -> None:
+    def __init__(self, zone: Enrolling, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]) -> None:
         self.zone, self.stub, self.state = zone, zone.stub, zone.replica.state
         self._stack, self._new_tpm = stack, new_tpm
         self._tls = zone.federation.certificates.client_tls(DOMAIN)
@@ -60,9 +58,7 @@ class Site:
         self.streams = itertools.count()
 
     def by_hand(self, kind: Kind, name: str) -> Credentials:
-        return TrustFiles.in_directory(
-            self.zone.federation.certificates.leaf(DOMAIN, kind, name)
-        ).read()
+        return TrustFiles.in_directory(self.zone.federation.certificates.leaf(DOMAIN, kind, name)).read()
 
     def channel_as(self, shown: Credentials) -> grpc.aio.Channel:
         tls = ClientTls.from_credentials(shown, self._tls.server_name)
@@ -71,9 +67,7 @@ class Site:
         return channel
 
     def credentials(self, key: TlsKey, issued: join_pb2.IssuedCertificate) -> Credentials:
-        return Credentials(
-            key, tuple(map(parse_der, issued.certificates)), tuple(parse_pem(self._tls.roots_pem))
-        )
+        return Credentials(key, tuple(map(parse_der, issued.certificates)), tuple(parse_pem(self._tls.roots_pem)))
 
     async def machine(self, node: str = "", **options: Any) -> Machine:
         machine = Machine(self, await asyncio.to_thread(self._new_tpm, **options), node)
@@ -95,38 +89,23 @@ class Site:
         machine.own = machine.in_files = self.credentials(key, reply.issued)
         return machine
 
-    async def list(
-        self, machine: Machine, node: str, number: int = 0, domain: str = DOMAIN, **labels: str
-    ) -> None:
+    async def list(self, machine: Machine, node: str, number: int = 0, domain: str = DOMAIN, **labels: str) -> None:
         """Writes an entry without the checks of the API, as two controllers can. No node: deletes it."""
         key = machine.swtpm.fingerprints[number]
         entry = endorsement_pb2.EndorsementKeySpec(fingerprint=key, node=node, labels=labels)
-        await self._write(
-            domain, hardware.get_entry_subject(key), ENDORSEMENT_KEY, entry, exists=bool(node)
-        )
+        await self._write(domain, hardware.get_entry_subject(key), ENDORSEMENT_KEY, entry, exists=bool(node))
 
     async def trust(self, machine: Machine, domain: str = DOMAIN) -> None:
-        spec = endorsement_pb2.TpmManufacturerSpec(
-            certificates=machine.swtpm.manufacturer.root_pem.decode()
-        )
+        spec = endorsement_pb2.TpmManufacturerSpec(certificates=machine.swtpm.manufacturer.root_pem.decode())
         await self._write(domain, "tpm-manufacturers/acme", TPM_MANUFACTURER, spec)
 
     async def demand_hardware(self) -> None:
-        await self._write(
-            DOMAIN,
-            f"domains/{DOMAIN}",
-            DOMAIN_SPEC,
-            domain_pb2.DomainSpec(requires_hardware_keys=True),
-        )
+        await self._write(DOMAIN, f"domains/{DOMAIN}", DOMAIN_SPEC, domain_pb2.DomainSpec(requires_hardware_keys=True))
 
-    async def _write(
-        self, domain: str, subject: str, aspect: Any, body: Any, *, exists: bool = True
-    ) -> None:
+    async def _write(self, domain: str, subject: str, aspect: Any, body: Any, *, exists: bool = True) -> None:
         def decide(proposal: Proposal) -> None:
             proposal.write(domain, subject, aspect, body, principal="user:operator")
-            proposal.write(
-                domain, subject, EXISTENCE, Existence(exists=exists), principal="user:operator"
-            )
+            proposal.write(domain, subject, EXISTENCE, Existence(exists=exists), principal="user:operator")
 
         await self.zone.replica.journal().submit(decide)
 
@@ -136,16 +115,12 @@ class Site:
     async def transit(self, transition: str, **fields: Any) -> None:
         name = f"LIFECYCLE_TRANSITION_{transition}"
         await self.stub.TransitionNode(
-            node_pb2.TransitionNodeRequest(
-                name="nodes/n1", transition=name, reason="test", **fields
-            )
+            node_pb2.TransitionNodeRequest(name="nodes/n1", transition=name, reason="test", **fields)
         )
 
 
 @contextlib.asynccontextmanager
-async def site_of(
-    federation: LocalFederation, new_tpm: Callable[..., Swtpm]
-) -> AsyncIterator[Site]:
+async def site_of(federation: LocalFederation, new_tpm: Callable[..., Swtpm]) -> AsyncIterator[Site]:
     async with enrolling(federation) as zone, contextlib.AsyncExitStack() as stack:
         site = Site(zone, stack, new_tpm)
         assert (await site.relay.greet()).HasField("welcome")
@@ -194,17 +169,12 @@ class Machine:
 
     async def proof(self, claim: join_pb2.TpmClaim) -> join_pb2.EnrollByTpmRequest:
         encoded = claim.SerializeToString()
-        begun = await self.site.zone.join.BeginTpmEnrollment(
-            join_pb2.BeginTpmEnrollmentRequest(claim=encoded)
-        )
+        begun = await self.site.zone.join.BeginTpmEnrollment(join_pb2.BeginTpmEnrollmentRequest(claim=encoded))
         return await asyncio.to_thread(self._answer, encoded, begun)
 
     def _answer(self, claim: bytes, begun: Any) -> join_pb2.EnrollByTpmRequest:
         tpm, signer = self.swtpm.tpm, self.keys.attestation.wrapped
-        message, digest = (
-            tpm_claim_message(begun.nonce, claim),
-            tpm_claim_digest(begun.nonce, claim),
-        )
+        message, digest = (tpm_claim_message(begun.nonce, claim), tpm_claim_digest(begun.nonce, claim))
         pairs = zip(tpm.endorsement_keys(), begun.credentials, strict=False)
         return join_pb2.EnrollByTpmRequest(
             claim=claim,
@@ -212,43 +182,30 @@ class Machine:
             activated=[tpm.activate(key, signer, c.blob, c.encrypted_seed) for key, c in pairs],
             tls_certification=tpm.certify(self.keys.tls.wrapped, signer, digest)._asdict(),
             secrets_certification=tpm.certify(self.keys.secrets.wrapped, signer, digest)._asdict(),
-            certificate_signature=sign_with_tls_key(self.in_files.key, message)
-            if self.in_files
-            else b"",
+            certificate_signature=sign_with_tls_key(self.in_files.key, message) if self.in_files else b"",
             agent_signature=self.agent_key.sign(message),
         )
 
     async def enroll(self, token: str = "", claim: join_pb2.TpmClaim | None = None) -> str:
         """Returns why it waits. Empty: it has its certificate."""
-        reply = await self.site.zone.join.EnrollByTpm(
-            await self.proof(claim or await self.claim(token))
-        )
+        reply = await self.site.zone.join.EnrollByTpm(await self.proof(claim or await self.claim(token)))
         if not reply.pending.message:
             self.own = self.site.credentials(self.keys.tls, reply.issued)
             self.node = self.own.identity.name
         return str(reply.pending.message)
 
     async def approve(self) -> None:
-        await self.site.stub.ApproveEnrollment(
-            enrollment_pb2.ApproveEnrollmentRequest(name=self.enrollment)
-        )
+        await self.site.stub.ApproveEnrollment(enrollment_pb2.ApproveEnrollmentRequest(name=self.enrollment))
 
     async def link(self, secrets_key: bytes = b"") -> str:
         """Returns why it is refused. Empty: it is welcome."""
         relay, self.stream = self.site.relay, next(self.site.streams)
-        hello = nodelink_pb2.AgentHello(
-            node=self.node,
-            public_key=self.agent_key.public_key,
-            source="s1",
-            run=self.run,
-        )
+        hello = nodelink_pb2.AgentHello(node=self.node, public_key=self.agent_key.public_key, source="s1", run=self.run)
         await relay.request(self.stream, hello=hello)
         answer = await self.hear("challenge", "goodbye")
         if answer.HasField("challenge"):
             words = (answer.fence.controller, self.node, "s1", self.run)
-            proof = await asyncio.to_thread(
-                proof_of, self.agent_key, self.own, words, answer.challenge.nonce
-            )
+            proof = await asyncio.to_thread(proof_of, self.agent_key, self.own, words, answer.challenge.nonce)
             proof.encryption_key.public_key = secrets_key
             await relay.request(self.stream, proof=proof)
             answer = await self.hear("welcome", "goodbye")
@@ -276,13 +233,6 @@ class Machine:
     def items(self, later_ms: int = 0) -> list[Any]:
         """Returns the kinds of attention items about its enrollment."""
         context = CheckContext(
-            self.site.state,
-            AttentionLimits(),
-            DOMAIN,
-            wall_clock_ms() + later_ms,
-            count_nodes=lambda _: 0,
+            self.site.state, AttentionLimits(), DOMAIN, wall_clock_ms() + later_ms, count_nodes=lambda _: 0
         )
-        return [
-            each.kind
-            for each in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions
-        ]
+        return [each.kind for each in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions]

@@ -18,9 +18,7 @@ CLUSTER = domain_pb2.DOMAIN_KIND_CLUSTER
 
 async def add_domain(served: Controller, domain: str, parent: str = ROOT, **spec: Any) -> None:
     await served.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(
-            domain_id=domain, spec=domain_pb2.DomainSpec(parent=parent, **spec)
-        )
+        domain_pb2.CreateDomainRequest(domain_id=domain, spec=domain_pb2.DomainSpec(parent=parent, **spec))
     )
 
 
@@ -40,15 +38,11 @@ async def fleet_of(served: Controller) -> None:
         await add_node(served, node, zone)
 
 
-def between(
-    start: str, end: str, type_: int = SIGNALING, **more: Any
-) -> graph_pb2.RelationshipSpec:
+def between(start: str, end: str, type_: int = SIGNALING, **more: Any) -> graph_pb2.RelationshipSpec:
     return graph_pb2.RelationshipSpec(from_node=start, to_node=end, type=type_, **more)  # type: ignore[arg-type]
 
 
-async def create(
-    served: Controller, spec: graph_pb2.RelationshipSpec, **fields: Any
-) -> graph_pb2.Relationship:
+async def create(served: Controller, spec: graph_pb2.RelationshipSpec, **fields: Any) -> graph_pb2.Relationship:
     request = graph_pb2.CreateRelationshipRequest(spec=spec, **fields)
     created: graph_pb2.Relationship = (await served.stub.CreateRelationship(request)).relationship
     return created

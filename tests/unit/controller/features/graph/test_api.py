@@ -10,14 +10,7 @@ import grpc
 import pytest
 
 from souverix.v1 import authority_pb2, graph_pb2
-from tests.unit.controller.features.graph.graph_steps import (
-    MEDIA,
-    MEMBER,
-    SIGNALING,
-    between,
-    create,
-    fleet_of,
-)
+from tests.unit.controller.features.graph.graph_steps import MEDIA, MEMBER, SIGNALING, between, create, fleet_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
@@ -29,10 +22,7 @@ from tools.lab.waiting import DEADLINE_S
         (between("n1", "n2"), "zone-1"),
         (between("n1", "n3"), "region-a"),
         (graph_pb2.RelationshipSpec(from_node="n1", to_domain="region-a", type=MEDIA), "region-a"),
-        (
-            graph_pb2.RelationshipSpec(from_domain="global", to_domain="zone-1", type=MEDIA),
-            "global",
-        ),
+        (graph_pb2.RelationshipSpec(from_domain="global", to_domain="zone-1", type=MEDIA), "global"),
     ],
 )
 async def test_edge_belongs_to_the_nearest_domain_containing_both_endpoints(
@@ -49,9 +39,7 @@ async def test_edge_belongs_to_the_nearest_domain_containing_both_endpoints(
     assert got.relationship == created
 
 
-async def test_explicit_domain_must_contain_both_endpoints(
-    root: Controller,
-) -> None:
+async def test_explicit_domain_must_contain_both_endpoints(root: Controller) -> None:
     await fleet_of(root)
     assert (await create(root, between("n1", "n2"), domain="global")).domain == "global"
     code, info, message = await refusal(create(root, between("n1", "n3"), domain="zone-1"))
@@ -59,9 +47,7 @@ async def test_explicit_domain_must_contain_both_endpoints(
     assert "zone-2" in message
 
 
-async def test_duplicate_edge_requires_a_different_id(
-    root: Controller,
-) -> None:
+async def test_duplicate_edge_requires_a_different_id(root: Controller) -> None:
     await fleet_of(root)
     first = await create(root, between("n1", "n2"))
     code, info, _ = await refusal(create(root, between("n1", "n2")))
@@ -76,22 +62,14 @@ async def test_duplicate_edge_requires_a_different_id(
     [
         (graph_pb2.RelationshipSpec(to_node="n2", type=SIGNALING), "spec.from_node"),
         (graph_pb2.RelationshipSpec(from_node="n1", type=SIGNALING), "spec.to_node"),
-        (
-            graph_pb2.RelationshipSpec(
-                from_node="n1", to_node="n2", to_domain="zone-1", type=MEDIA
-            ),
-            "spec.to_node",
-        ),
+        (graph_pb2.RelationshipSpec(from_node="n1", to_node="n2", to_domain="zone-1", type=MEDIA), "spec.to_node"),
         (between("n1", "n2", 0), "spec.type"),
         (between("n1", "n2", 99), "spec.type"),
         (between("n1", "n2", graph_pb2.EDGE_TYPE_CONTAINS), "spec.type"),
         (between("n1", "n1"), "spec"),
         (between("n1", "N 2"), "spec.to_node"),
         (between("n1", "n2", MEMBER), "spec.to_domain"),
-        (
-            graph_pb2.RelationshipSpec(from_node="n1", to_domain="zone-2", type=MEMBER),
-            "spec.to_domain",
-        ),
+        (graph_pb2.RelationshipSpec(from_node="n1", to_domain="zone-2", type=MEMBER), "spec.to_domain"),
         (between("n1", "n2", description="x" * 5_000), "spec.description"),
         (between("n1", "n2", tags=[""]), "spec.tags[0]"),
     ],
@@ -133,9 +111,7 @@ async def test_update_preserves_endpoints_and_honors_etag_and_mask(root: Control
     code, info, _ = await refusal(root.stub.UpdateRelationship(request))
     assert (code, info.metadata["etag"]) == (grpc.StatusCode.ABORTED, new.etag)
     moved = graph_pb2.UpdateRelationshipRequest(
-        relationship=graph_pb2.Relationship(
-            name=old.name, spec=graph_pb2.RelationshipSpec(to_node="n3"), etag=new.etag
-        )
+        relationship=graph_pb2.Relationship(name=old.name, spec=graph_pb2.RelationshipSpec(to_node="n3"), etag=new.etag)
     )
     code, _, message = await refusal(root.stub.UpdateRelationship(moved))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
@@ -150,16 +126,12 @@ async def test_id_of_a_deleted_edge_can_be_reused(root: Controller) -> None:
     assert code is grpc.StatusCode.ABORTED
     reply = await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
     assert reply.receipt.domain == "zone-1"
-    code, _, _ = await refusal(
-        root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name))
-    )
+    code, _, _ = await refusal(root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name)))
     assert code is grpc.StatusCode.NOT_FOUND
     assert (await create(root, between("n1", "n2"))).name == made.name
 
 
-async def test_retry_is_idempotent_and_validate_only_writes_nothing(
-    root: Controller,
-) -> None:
+async def test_retry_is_idempotent_and_validate_only_writes_nothing(root: Controller) -> None:
     await fleet_of(root)
     before = root.replica.state.next_offset
     shown = await create(root, between("n1", "n2"), validate_only=True)
@@ -177,14 +149,9 @@ async def test_every_write_is_audited(root: Controller) -> None:
     made = await create(root, between("n1", "n2"))
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
     actions = [
-        item.write.body().action
-        for item in root.replica.state.audits
-        if item.write.body().resource == made.name
+        item.write.body().action for item in root.replica.state.audits if item.write.body().resource == made.name
     ]
-    assert actions == [
-        "souverix.v1.GraphService/CreateRelationship",
-        "souverix.v1.GraphService/DeleteRelationship",
-    ]
+    assert actions == ["souverix.v1.GraphService/CreateRelationship", "souverix.v1.GraphService/DeleteRelationship"]
 
 
 async def names(served: Controller, **fields: Any) -> list[str]:
@@ -219,9 +186,7 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
         root.stub.ListRelationships(graph_pb2.ListRelationshipsRequest(vertex="controllers/x"))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "vertex")
-    await root.stub.DeleteRelationship(
-        graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/two")
-    )
+    await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/two"))
     assert await names(root, vertex="nodes/n2") == ["one"]
 
 
@@ -229,26 +194,20 @@ async def test_watch_sends_current_edges_then_changes_and_deletions(root: Contro
     await fleet_of(root)
     await create(root, between("n1", "n2"), relationship_id="one")
     async with asyncio.timeout(DEADLINE_S):
-        stream = root.stub.WatchRelationships(
-            graph_pb2.WatchRelationshipsRequest(domain="zone-1", types=[SIGNALING])
-        )
+        stream = root.stub.WatchRelationships(graph_pb2.WatchRelationshipsRequest(domain="zone-1", types=[SIGNALING]))
         replies = aiter(stream)
         assert (await anext(replies)).changed.id == "one"
         assert (await anext(replies)).bookmark
         await create(root, between("n2", "n1", MEDIA), relationship_id="two")
         await create(root, between("n2", "n1"), relationship_id="three")
         assert (await anext(replies)).changed.id == "three"
-        await root.stub.DeleteRelationship(
-            graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/one")
-        )
+        await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/one"))
         gone = await anext(replies)
         assert gone.deleted == "domains/zone-1/relationships/one"
         stream.cancel()
         resumed = aiter(
             root.stub.WatchRelationships(
-                graph_pb2.WatchRelationshipsRequest(
-                    domain="zone-1", types=[SIGNALING], resume_token=gone.resume_token
-                )
+                graph_pb2.WatchRelationshipsRequest(domain="zone-1", types=[SIGNALING], resume_token=gone.resume_token)
             )
         )
         assert (await anext(resumed)).deleted == gone.deleted

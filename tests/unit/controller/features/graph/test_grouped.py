@@ -12,15 +12,7 @@ from controller.features.graph import grouped as grouping
 from controller.features.graph.topology import FleetTopology
 from souverix.formatting import enum_field_name
 from souverix.v1 import graph_pb2, node_pb2
-from tests.unit.controller.features.graph.graph_steps import (
-    MEDIA,
-    SIGNALING,
-    add_node,
-    between,
-    create,
-    fleet_of,
-    link,
-)
+from tests.unit.controller.features.graph.graph_steps import MEDIA, SIGNALING, add_node, between, create, fleet_of, link
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tools.lab.waiting import until
@@ -49,9 +41,7 @@ async def fleet(root: Controller) -> Controller:
 
 
 async def grouped(served: Controller, **fields: Any) -> Any:
-    return await served.stub.GetGroupedGraph(
-        graph_pb2.GetGroupedGraphRequest(include_subtree=True, **fields)
-    )
+    return await served.stub.GetGroupedGraph(graph_pb2.GetGroupedGraphRequest(include_subtree=True, **fields))
 
 
 def healths(reply: Any, type_: int) -> dict[tuple[str, str], tuple[str, int]]:
@@ -69,9 +59,7 @@ async def test_each_node_is_in_one_group_whose_filter_finds_it(fleet: Controller
     found = {}
     for vertex in (await grouped(fleet)).vertices:
         if vertex.HasField("group"):
-            listed = await fleet.stub.ListNodes(
-                node_pb2.ListNodesRequest(filter=vertex.group.filter)
-            )
+            listed = await fleet.stub.ListNodes(node_pb2.ListNodesRequest(filter=vertex.group.filter))
             found[vertex.name] = [node.id for node in listed.nodes]
             assert vertex.group.node_count == len(listed.nodes)
     assert found == {
@@ -83,17 +71,13 @@ async def test_each_node_is_in_one_group_whose_filter_finds_it(fleet: Controller
     }
 
 
-async def test_merged_edge_between_groups_is_down_only_if_all_its_edges_are(
-    fleet: Controller,
-) -> None:
+async def test_merged_edge_between_groups_is_down_only_if_all_its_edges_are(fleet: Controller) -> None:
     reply = await grouped(fleet)
     assert healths(reply, SIGNALING)[GATEWAYS, CORES] == ("DEGRADED", 2)
     assert healths(reply, CONTROL)[GATEWAYS, "nodes/r1"] == ("DEGRADED", 3)
     assert healths(reply, CONTROL)[CORES, "controllers/global-control"] == ("OK", 2)
     await link(fleet, "c1", "zone-2", "DISCONNECTED")
-    assert healths(await grouped(fleet, domain="zone-1"), SIGNALING)[
-        GATEWAYS, "domains/zone-2"
-    ] == ("DOWN", 2)
+    assert healths(await grouped(fleet, domain="zone-1"), SIGNALING)[GATEWAYS, "domains/zone-2"] == ("DOWN", 2)
 
 
 async def test_failure_propagates_between_nodes_and_not_through_a_group(fleet: Controller) -> None:
@@ -119,9 +103,7 @@ async def test_grouped_impact_equals_the_sum_of_per_node_impact(fleet: Controlle
         assert sums == Counter((each.edge_type, each.lost) for each in single), vertex
 
 
-async def test_nodes_without_a_relationship_are_not_read(
-    fleet: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_nodes_without_a_relationship_are_not_read(fleet: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     read, node = set(), FleetTopology.node
 
     def noted(self: FleetTopology, vertex: str) -> Any:
@@ -157,9 +139,7 @@ async def test_a_zone_does_not_know_the_health_of_an_edge_to_its_neighbour(tmp_p
 
 async def test_a_collapsed_domain_stands_in_for_its_contents(fleet: Controller) -> None:
     outline = {"collapsed": ["domains/zone-1"]}
-    assert list(healths(await grouped(fleet, outline=outline), SIGNALING)) == [
-        ("domains/zone-1", CORES)
-    ]
+    assert list(healths(await grouped(fleet, outline=outline), SIGNALING)) == [("domains/zone-1", CORES)]
     for vertex in (CORES, "nodes/c1", "controllers/global-control"):
         whole = await grouped(fleet, failing_vertex=vertex)
         folded = await grouped(fleet, failing_vertex=vertex, outline=outline)

@@ -51,8 +51,6 @@ def test_a_pinned_zone_leaves_its_group_only_if_it_would_be_hidden() -> None:
 
 def test_entries_stay_collapsed_beyond_the_limit() -> None:
     ranges = [f"{HEALTHY}/{index}" for index in range(10)]
-    outline = build(
-        expanded=[HEALTHY, *ranges, *(f"{name}/{i}" for name in ranges for i in (0, 1))]
-    )
+    outline = build(expanded=[HEALTHY, *ranges, *(f"{name}/{i}" for name in ranges for i in (0, 1))])
     assert outline.is_truncated
     assert len(outline.entries) <= MAX_ENTRIES

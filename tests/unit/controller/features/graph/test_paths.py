@@ -12,10 +12,7 @@ from controller.fleet.vertices import Edge
 from tests.unit.controller.features.graph.graphs import both_ways, edge, outwards
 
 SMALL = st.sets(
-    st.builds(edge, st.sampled_from("abcde"), st.sampled_from("abcde")).filter(
-        lambda e: e.start != e.end
-    ),
-    max_size=12,
+    st.builds(edge, st.sampled_from("abcde"), st.sampled_from("abcde")).filter(lambda e: e.start != e.end), max_size=12
 )
 
 

@@ -37,17 +37,12 @@ DOWN, UNKNOWN = graph_pb2.EDGE_HEALTH_STATE_DOWN, graph_pb2.EDGE_HEALTH_STATE_UN
 
 
 async def around(served: Controller, root: str = "", **fields: Any) -> graph_pb2.GetGraphResponse:
-    reply: graph_pb2.GetGraphResponse = await served.stub.GetGraph(
-        graph_pb2.GetGraphRequest(root=root, **fields)
-    )
+    reply: graph_pb2.GetGraphResponse = await served.stub.GetGraph(graph_pb2.GetGraphRequest(root=root, **fields))
     return reply
 
 
 def edges_of(reply: graph_pb2.GetGraphResponse) -> set[tuple[str, str, str]]:
-    return {
-        (getattr(e, "from"), e.to, graph_pb2.EdgeType.Name(e.type).removeprefix("EDGE_TYPE_"))
-        for e in reply.edges
-    }
+    return {(getattr(e, "from"), e.to, graph_pb2.EdgeType.Name(e.type).removeprefix("EDGE_TYPE_")) for e in reply.edges}
 
 
 async def health(served: Controller, edge: graph_pb2.Relationship) -> graph_pb2.EdgeHealth:
@@ -85,11 +80,7 @@ async def test_graph_includes_declared_edges_and_can_be_filtered(root: Controlle
     await create(root, between("n2", "n3", MEDIA))
     member = graph_pb2.RelationshipSpec(from_node="n3", to_domain="cluster-x", type=MEMBER)
     await create(root, member)
-    declared = (
-        graph_pb2.EDGE_TYPE_SIGNALING,
-        graph_pb2.EDGE_TYPE_MEDIA,
-        graph_pb2.EDGE_TYPE_MEMBER,
-    )
+    declared = (graph_pb2.EDGE_TYPE_SIGNALING, graph_pb2.EDGE_TYPE_MEDIA, graph_pb2.EDGE_TYPE_MEMBER)
     reply = await around(root, "nodes/n1", depth=3, edge_types=declared)
     assert [(v.name, v.distance) for v in reply.vertices] == [
         ("nodes/n1", 0),
@@ -98,13 +89,9 @@ async def test_graph_includes_declared_edges_and_can_be_filtered(root: Controlle
         ("domains/cluster-x", 3),
     ]
     assert [e.relationship.split("/")[1] for e in reply.edges] == ["zone-1", "region-a", "region-a"]
-    outwards = await around(
-        root, "nodes/n2", edge_types=declared, direction=graph_pb2.EDGE_DIRECTION_OUT, depth=1
-    )
+    outwards = await around(root, "nodes/n2", edge_types=declared, direction=graph_pb2.EDGE_DIRECTION_OUT, depth=1)
     assert [v.name for v in outwards.vertices] == ["nodes/n2", "nodes/n3"]
-    no_nodes = await around(
-        root, "domains/region-a", depth=3, vertex_kinds=[graph_pb2.VERTEX_KIND_DOMAIN]
-    )
+    no_nodes = await around(root, "domains/region-a", depth=3, vertex_kinds=[graph_pb2.VERTEX_KIND_DOMAIN])
     assert {v.kind for v in no_nodes.vertices} == {graph_pb2.VERTEX_KIND_DOMAIN}
 
 
@@ -140,9 +127,7 @@ async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
         ({"page_size": -1}, "page_size"),
     ],
 )
-async def test_invalid_queries_are_rejected(
-    root: Controller, fields: dict[str, Any], field: str
-) -> None:
+async def test_invalid_queries_are_rejected(root: Controller, fields: dict[str, Any], field: str) -> None:
     code, info, _ = await refusal(around(root, **fields))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
@@ -206,10 +191,7 @@ async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Co
     await create(root, between("n1", "n2"))
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n2"))
     reply = await around(root, "nodes/n1", depth=1, edge_types=[graph_pb2.EDGE_TYPE_SIGNALING])
-    assert [(v.name, v.missing) for v in reply.vertices] == [
-        ("nodes/n1", False),
-        ("nodes/n2", True),
-    ]
+    assert [(v.name, v.missing) for v in reply.vertices] == [("nodes/n1", False), ("nodes/n2", True)]
     (edge,) = reply.edges
     assert edge.health.state == DOWN
     assert "deleted" in edge.health.reason
@@ -236,9 +218,7 @@ async def test_relayed_node_is_controlled_through_its_relay(root: Controller) ->
     )
 
 
-async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative_path(
-    root: Controller,
-) -> None:
+async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative_path(root: Controller) -> None:
     await fleet_of(root)
     await add_node(root, "core", "zone-2")
     await create(root, between("n1", "core"))
@@ -247,18 +227,13 @@ async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative
     await create(root, between("n3", "core", MEDIA))
     await create(root, between("n1", "n3", BYPASS))
     reply = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="nodes/core"))
-    told = [
-        (i.vertex, graph_pb2.EdgeType.Name(i.edge_type), i.lost, i.remaining, i.bypasses)
-        for i in reply.impacts
-    ]
+    told = [(i.vertex, graph_pb2.EdgeType.Name(i.edge_type), i.lost, i.remaining, i.bypasses) for i in reply.impacts]
     assert told == [
         ("nodes/n1", "EDGE_TYPE_SIGNALING", True, 0, 0),
         ("nodes/n2", "EDGE_TYPE_SIGNALING", False, 1, 0),
         ("nodes/n3", "EDGE_TYPE_MEDIA", True, 0, 0),
     ]
-    only = graph_pb2.GetImpactRequest(
-        vertex="nodes/core", edge_types=[graph_pb2.EDGE_TYPE_SIGNALING], page_size=1
-    )
+    only = graph_pb2.GetImpactRequest(vertex="nodes/core", edge_types=[graph_pb2.EDGE_TYPE_SIGNALING], page_size=1)
     first = await root.stub.GetImpact(only)
     assert [(i.vertex, i.bypasses) for i in first.impacts] == [("nodes/n1", 1)]
     only.page_token = first.next_page_token
@@ -266,11 +241,7 @@ async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative
     assert [i.vertex for i in second.impacts] == ["nodes/n2"]
     assert not second.next_page_token
     code, info, _ = await refusal(
-        root.stub.GetImpact(
-            graph_pb2.GetImpactRequest(
-                vertex="nodes/core", edge_types=[graph_pb2.EDGE_TYPE_CONTAINS]
-            )
-        )
+        root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="nodes/core", edge_types=[graph_pb2.EDGE_TYPE_CONTAINS]))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "edge_types")
 
@@ -281,9 +252,7 @@ async def test_domain_failure_includes_all_its_members(root: Controller) -> None
     await create(root, between("n1", "n2"))
     reply = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="domains/zone-2"))
     assert [(i.vertex, i.lost, i.remaining) for i in reply.impacts] == [("nodes/n1", False, 1)]
-    whole = await root.stub.GetImpact(
-        graph_pb2.GetImpactRequest(vertex="controllers/global-control")
-    )
+    whole = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="controllers/global-control"))
     assert {i.vertex for i in whole.impacts} == {"nodes/n1", "nodes/n2", "nodes/n3"}
 
 
@@ -298,10 +267,7 @@ async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) 
         direction=graph_pb2.EDGE_DIRECTION_OUT,
     )
     ways = (await root.stub.FindPaths(request)).paths
-    assert [[e.to for e in way.edges] for way in ways] == [
-        ["nodes/n3"],
-        ["nodes/n2", "nodes/n3"],
-    ]
+    assert [[e.to for e in way.edges] for way in ways] == [["nodes/n3"], ["nodes/n2", "nodes/n3"]]
     request.max_paths = 1
     assert len((await root.stub.FindPaths(request)).paths) == 1
     request.max_paths = 17
@@ -309,9 +275,7 @@ async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) 
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "max_paths")
 
 
-async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(
-    tmp_path: Path,
-) -> None:
+async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(tmp_path: Path) -> None:
     async with zone_served(tmp_path, full_autonomy()) as (zone, top):
 
         def write(p: Proposal) -> None:
@@ -352,9 +316,7 @@ async def test_adjacency_index_reflects_later_writes(root: Controller) -> None:
     await fleet_of(root)
     signaling = [graph_pb2.EDGE_TYPE_SIGNALING]
     assert not (await around(root, "nodes/n1", edge_types=signaling)).edges
-    made = await asyncio.gather(
-        create(root, between("n1", "n2")), create(root, between("n1", "n3"))
-    )
+    made = await asyncio.gather(create(root, between("n1", "n2")), create(root, between("n1", "n3")))
     assert len((await around(root, "nodes/n1", edge_types=signaling)).edges) == 2
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made[0].name))
     reply = await around(root, "nodes/n1", edge_types=signaling)

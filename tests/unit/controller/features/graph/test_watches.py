@@ -75,9 +75,7 @@ async def test_removed_edges_are_sent_before_their_vertices(root: Controller) ->
     assert told[1].removed_vertex == "nodes/n2"
 
 
-async def test_resumed_watch_sends_a_bookmark_if_unchanged_and_restarts_otherwise(
-    root: Controller,
-) -> None:
+async def test_resumed_watch_sends_a_bookmark_if_unchanged_and_restarts_otherwise(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     first = await until_bookmark(watching(root))
@@ -103,9 +101,7 @@ async def test_tokens_from_other_watches_are_rejected(root: Controller) -> None:
     assert code == grpc.StatusCode.NOT_FOUND
 
 
-async def test_large_graph_is_truncated_and_flagged(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_large_graph_is_truncated_and_flagged(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(graph_watches, "MAX_WATCHED_VERTICES", 2)
     await fleet_of(root)
     first = await until_bookmark(watching(root, depth=3))

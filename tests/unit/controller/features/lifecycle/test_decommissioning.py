@@ -59,9 +59,7 @@ async def answer(controller: Controller, number: int, state: str, **output: str)
     command_id = commands(controller)[-1].command_id
     key = Key(ROOT, f"commands/{command_id}/n1", DELIVERY)
     await until(lambda: controller.replica.state.winner(key) is not None)
-    delivery = command_pb2.Delivery(
-        command_id=command_id, node="n1", state=f"DELIVERY_STATE_{state}"
-    )
+    delivery = command_pb2.Delivery(command_id=command_id, node="n1", state=f"DELIVERY_STATE_{state}")
     delivery.output.update(output)
     journal = controller.replica.journal()
     await journal.submit(lambda p: p.write(*key, delivery, principal="controller:test"))
@@ -77,8 +75,7 @@ async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controlle
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
     await until(lambda: stage(controller) is LifecycleStage.RETIRED)
     reasons = [
-        write.body().reason
-        for write in controller.replica.histories.get_transitions("nodes/n1", aspects.LIFECYCLE)
+        write.body().reason for write in controller.replica.histories.get_transitions("nodes/n1", aspects.LIFECYCLE)
     ]
     assert any("digest sha256:12" in reason for reason in reasons)
     audited = [item.write.body() for item in controller.replica.state.audits]
@@ -87,9 +84,7 @@ async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controlle
     ]
 
 
-async def test_steps_that_the_node_cannot_run_are_left_to_the_operator(
-    controller: Controller,
-) -> None:
+async def test_steps_that_the_node_cannot_run_are_left_to_the_operator(controller: Controller) -> None:
     await answer(controller, 1, "REJECTED")
     await controller.clock.advance(seconds=10)
     assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL

@@ -72,9 +72,7 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
     assert stage(controller, "n2") is LifecycleStage.ACTIVE
-    entered: lifecycle_pb2.LifecycleState = LIFECYCLE.require(
-        controller.replica.state, ROOT, "nodes/n1"
-    )
+    entered: lifecycle_pb2.LifecycleState = LIFECYCLE.require(controller.replica.state, ROOT, "nodes/n1")
     assert entered.reason == "health FAILED for 0.1 s"
     assert entered.exit_condition == "the node's health is OK"
     assert entered.decided_by == "controller:global-control"
@@ -82,10 +80,7 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
     told = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
     assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
     [ruled] = controller.audited("node.quarantined")
-    assert (ruled.origin, ruled.changes[0].new_value) == (
-        audit_pb2.AUDIT_ORIGIN_RULE,
-        "QUARANTINED",
-    )
+    assert (ruled.origin, ruled.changes[0].new_value) == (audit_pb2.AUDIT_ORIGIN_RULE, "QUARANTINED")
 
 
 async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controller) -> None:
@@ -97,9 +92,7 @@ async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controll
     await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
 
 
-async def test_nodes_stay_in_service_without_a_rule_or_before_its_timeout(
-    controller: Controller,
-) -> None:
+async def test_nodes_stay_in_service_without_a_rule_or_before_its_timeout(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await controller.clock.advance(seconds=10)
     await rule(controller, drift_score=1, failed_after=LATE)
@@ -107,9 +100,7 @@ async def test_nodes_stay_in_service_without_a_rule_or_before_its_timeout(
     assert stage(controller, "n1") is LifecycleStage.ACTIVE
 
 
-async def test_released_node_is_quarantined_again_only_by_new_reports(
-    controller: Controller,
-) -> None:
+async def test_released_node_is_quarantined_again_only_by_new_reports(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)

@@ -20,15 +20,7 @@ from federation.events.aspects import LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import (
-    appear,
-    create,
-    link,
-    move,
-    report,
-    stage,
-    submit,
-)
+from tests.unit.controller.features.lifecycle.node_steps import appear, create, link, move, report, stage, submit
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
@@ -72,9 +64,7 @@ async def passed(controller: Controller) -> None:
     await until(lambda: stage(controller, node) is LifecycleStage.ACTIVE)
 
 
-async def test_new_node_is_enrolled_on_admission_and_activated_by_its_first_report(
-    controller: Controller,
-) -> None:
+async def test_new_node_is_enrolled_on_admission_and_activated_by_its_first_report(controller: Controller) -> None:
     async with moving(controller, PATIENT):
         await submit(controller, lambda p: create(p, "n1"))
         await passed(controller)
@@ -91,9 +81,7 @@ async def test_new_node_is_enrolled_on_admission_and_activated_by_its_first_repo
     assert last.body().reason == "agent reported health OK"
 
 
-async def test_a_thousand_node_transitions_are_batched_into_few_commits(
-    controller: Controller,
-) -> None:
+async def test_a_thousand_node_transitions_are_batched_into_few_commits(controller: Controller) -> None:
     nodes = [f"n{number}" for number in range(1000)]
     async with moving(controller, PATIENT):
         for first in range(0, 1000, 250):
@@ -102,11 +90,7 @@ async def test_a_thousand_node_transitions_are_batched_into_few_commits(
         written = controller.replica.state.next_offset
         await until(lambda: all(stage(controller, node) is LifecycleStage.ACTIVE for node in nodes))
         assert controller.replica.state.next_offset - written <= 200
-    assert went(controller, "n7") == [
-        LifecycleStage.PROVISIONING,
-        LifecycleStage.ENROLLED,
-        LifecycleStage.ACTIVE,
-    ]
+    assert went(controller, "n7") == [LifecycleStage.PROVISIONING, LifecycleStage.ENROLLED, LifecycleStage.ACTIVE]
 
 
 async def test_health_reports_degrade_and_recover_a_node(controller: Controller) -> None:
@@ -128,9 +112,7 @@ async def test_last_report_of_a_connected_node_is_reevaluated_after_a_delay(
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=node) for node in ("n1", "away")))
-        await until(
-            lambda: {stage(controller, n) for n in ("n1", "away")} == {LifecycleStage.ACTIVE}
-        )
+        await until(lambda: {stage(controller, n) for n in ("n1", "away")} == {LifecycleStage.ACTIVE})
 
         def decide(proposal: Proposal) -> None:
             for node in ("n1", "away"):
@@ -146,25 +128,17 @@ async def test_last_report_of_a_connected_node_is_reevaluated_after_a_delay(
         assert stage(controller, "away") is LifecycleStage.ACTIVE
 
 
-async def test_transient_or_replayed_health_causes_no_transition(
-    controller: Controller,
-) -> None:
+async def test_transient_or_replayed_health_causes_no_transition(controller: Controller) -> None:
     async with moving(controller, PATIENT):
         await submit(controller, lambda p: appear(p, "n1"))
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
         await submit(controller, lambda p: report(p, "n1", DEGRADED))
         await passed(controller)
     async with moving(controller, AT_ONCE):
-        await submit(
-            controller, lambda p: link(p, "n1", REPLAYING), lambda p: report(p, "n1", DEGRADED)
-        )
+        await submit(controller, lambda p: link(p, "n1", REPLAYING), lambda p: report(p, "n1", DEGRADED))
         await submit(controller, lambda p: report(p, "n1"), lambda p: link(p, "n1"))
         await passed(controller)
-    assert went(controller) == [
-        LifecycleStage.PROVISIONING,
-        LifecycleStage.ENROLLED,
-        LifecycleStage.ACTIVE,
-    ]
+    assert went(controller) == [LifecycleStage.PROVISIONING, LifecycleStage.ENROLLED, LifecycleStage.ACTIVE]
 
 
 async def test_next_leader_completes_pending_transitions(controller: Controller) -> None:
@@ -196,9 +170,7 @@ async def test_superseded_leader_makes_no_transitions(controller: Controller) ->
 async def test_manual_transitions_are_not_overridden(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=n) for n in ("n1", "n2", "n3")))
-        await until(
-            lambda: all(stage(controller, n) is LifecycleStage.ACTIVE for n in ("n1", "n2", "n3"))
-        )
+        await until(lambda: all(stage(controller, n) is LifecycleStage.ACTIVE for n in ("n1", "n2", "n3")))
         end_ms = time.time_ns() // 1_000_000 + 3_600_000
 
         def decide(proposal: Proposal) -> None:
@@ -221,8 +193,6 @@ async def test_domain_can_require_manual_enrollment(controller: Controller) -> N
     own = DomainLifecycleSection(domain=ROOT, enrollment="by-operator")
     async with moving(controller, LifecycleSection(domains=(own,))):
         await submit(controller, lambda p: appear(p, "n1"))
-        await submit(
-            controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", LifecycleTrigger.ENROLL)
-        )
+        await submit(controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", LifecycleTrigger.ENROLL))
         await until(lambda: stage(controller, "n2") is LifecycleStage.ACTIVE)
     assert stage(controller) is LifecycleStage.PROVISIONING

@@ -11,12 +11,7 @@ from controller.fleet.attention.signals import CertificateSignal
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
 from tests.unit.controller.features.metrics.gauged import gauging
-from tests.unit.controller.features.rollouts.rollout_steps import (
-    V2,
-    add_nodes,
-    start,
-    update,
-)
+from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, start, update
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
@@ -47,10 +42,7 @@ async def test_earliest_certificate_expiry_is_exported_per_subject(tmp_path: Pat
         return CertificateSignal("a1", subject, now, now + timedelta(hours=hours), "")
 
     certificates = [held("nodes/n1", 20), held("nodes/n2", 3), held("controllers/a1-control", -1)]
-    async with (
-        root_served(tmp_path / "root") as root,
-        gauging(root, tmp_path, certificates) as telemetry,
-    ):
+    async with root_served(tmp_path / "root") as root, gauging(root, tmp_path, certificates) as telemetry:
         read = telemetry.gauges[catalogue.CERTIFICATE_REMAINING.name]
         await until(lambda: list(read()), "a look")
     found = {bearer[0]: value for value, *bearer in read()}

@@ -7,10 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.controller.features.moves.moving_zone import (
-    call,
-    in_sync,
-)
+from tests.unit.controller.features.moves.moving_zone import call, in_sync
 from tests.unit.controller.linked_federation import Tree, tree_in
 
 

@@ -66,15 +66,11 @@ async def move_when(root: Controller, said: str) -> move_pb2.Move:
 
 
 async def in_sync(root: Controller, domain: str) -> None:
-    await until(
-        lambda: get_current_freshness(root.replica).is_reachable(domain), f"the link of {domain}"
-    )
+    await until(lambda: get_current_freshness(root.replica).is_reachable(domain), f"the link of {domain}")
 
 
 async def stopped_for_the_switch(zone: Controller) -> None:
-    assert isinstance(
-        await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), DomainMoved
-    )
+    assert isinstance(await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), DomainMoved)
     await zone.stop()
 
 

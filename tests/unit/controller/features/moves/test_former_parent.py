@@ -20,13 +20,7 @@ from souverix.trust.keys import new_tls_key
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2, rotation_pb2
 from tests.certificates import authority_below
 from tests.components import app
-from tests.unit.controller.features.moves.moving_zone import (
-    call,
-    closed,
-    move_when,
-    moved,
-    refusal,
-)
+from tests.unit.controller.features.moves.moving_zone import call, closed, move_when, moved, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import until
@@ -44,9 +38,7 @@ async def unconfirmed(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> Tree:
 
 async def write_versions(region: Controller, version: str) -> None:
     """Writes in the retired domain: a new node, the desired state of a moved one, and a policy."""
-    await region.write(
-        Key("zone", f"nodes/{version}", PLACEMENT), Placement(domain="zone", epoch=1)
-    )
+    await region.write(Key("zone", f"nodes/{version}", PLACEMENT), Placement(domain="zone", epoch=1))
     await region.write(DESIRED, node_pb2.DesiredState(components=app(version)), unconfirmed=True)
     await region.write(OWN, policy_pb2.PolicySpec(version=version), unconfirmed=True)
 
@@ -84,9 +76,7 @@ def writers_in(root: Controller, action: str) -> set[str]:
     return {each.details["writers"] for each in records if each.action == action}
 
 
-async def test_copying_stops_once_the_former_parent_confirms_the_move(
-    tree: Tree,
-) -> None:
+async def test_copying_stops_once_the_former_parent_confirms_the_move(tree: Tree) -> None:
     await moved(tree)
     await closed(tree["global"])
     await assert_shut_out(tree)
@@ -105,9 +95,7 @@ async def test_unconfirmed_former_parent_is_reported_and_copied_from_until_the_m
     assert "writes by a-control in zone" in await causes(root, kind)
     again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}
     assert "a-control may still write" in await refusal(root, "StartMove", **again)
-    assert "coordinated by global-control" in await refusal(
-        unconfirmed["a"], "CloseMove", domain="zone"
-    )
+    assert "coordinated by global-control" in await refusal(unconfirmed["a"], "CloseMove", domain="zone")
 
     assert not (await call(root, "CloseMove", domain="zone")).move.open_writers
     await causes(root, kind, shown=False)
@@ -120,9 +108,7 @@ async def test_a_former_parent_that_is_retired_need_not_confirm(unconfirmed: Tre
     await closed(root)
 
 
-async def test_late_compromise_report_from_the_former_parent_reaches_the_successor(
-    unconfirmed: Tree,
-) -> None:
+async def test_late_compromise_report_from_the_former_parent_reaches_the_successor(unconfirmed: Tree) -> None:
     root, now = unconfirmed["global"], datetime.now(UTC)
     top = authority_below(new_root(new_tls_key(), "fleet.example", "global", now), "global", now)
     key = new_tls_key().public_key()
@@ -131,17 +117,11 @@ async def test_late_compromise_report_from_the_former_parent_reaches_the_success
         for each in ("zone", "zone-b")
     )
     await root.write(trust_key("zone-b"), successor)
-    await unconfirmed["a"].write(
-        trust_key("zone"), phases.start_ca_rotation(DomainTrust.parse(zone), "r1", 2000, 1000)
-    )
+    await unconfirmed["a"].write(trust_key("zone"), phases.start_ca_rotation(DomainTrust.parse(zone), "r1", 2000, 1000))
 
     def withdrawn() -> list[int | None]:
         trust = read_domain_trust(unconfirmed["zone-b"].state, "zone-b")
-        return (
-            [each.compromised_ms for each in trust.withdrawn.values()]
-            if trust and trust.is_rotating
-            else []
-        )
+        return [each.compromised_ms for each in trust.withdrawn.values()] if trust and trust.is_rotating else []
 
     await until(lambda: withdrawn() == [1000], "the theft at the successor")
     request = rotation_pb2.StartRotationRequest(domain="zone", compromise_time={"seconds": 1})

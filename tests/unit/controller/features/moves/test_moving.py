@@ -22,15 +22,7 @@ from federation.events.identifiers import Key
 from federation.state.moves import get_known_moves, move_key, read_reply, reply_key
 from souverix.internal.v1.facts_pb2 import EnrollmentRecord
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
-from souverix.v1 import (
-    access_pb2,
-    connectivity_pb2,
-    enrollment_pb2,
-    move_pb2,
-    node_pb2,
-    options_pb2,
-    replica_pb2,
-)
+from souverix.v1 import access_pb2, connectivity_pb2, enrollment_pb2, move_pb2, node_pb2, options_pb2, replica_pb2
 from tests.components import app
 from tests.unit.controller.features.moves.moving_zone import (
     MOVE,
@@ -73,17 +65,13 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> Non
     reply = await successor.create_policy("zone-b", "after", durable_at="global")
     assert list(reply.receipt.durable_at) == ["zone-b", "b", "global"]
     assert not (await call(root, "GetDomain", name="domains/zone-b")).domain.conflicted_aspects
-    assert (
-        await call(root, "GetDomain", name="domains/zone")
-    ).domain.retirement.successor == "zone-b"
+    assert (await call(root, "GetDomain", name="domains/zone")).domain.retirement.successor == "zone-b"
     events = (await call(root, "ListEvents", node="n1", kinds=["EVENT_KIND_RECORD"])).events
     assert {event.domain for event in events} == {"zone", "zone-b"}
     assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
 
 
-async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions(
-    tree: Tree,
-) -> None:
+async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions(tree: Tree) -> None:
     root, domains = tree["global"], ("a", "b", "zone")
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
@@ -91,22 +79,12 @@ async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions
     runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
     await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
     await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
-    assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {
-        "app"
-    } == {
-        "a",
-        "zone",
-    }
+    assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {"app"} == {"a", "zone"}
     await call(root, "StartMove", **MOVE)
     await stopped_for_the_switch(tree["zone"])
     successor = await start_successor(tree)
     await move_when(root, "DONE")
-    assert set(DesiredStates(successor.state).resolve_spec("zone-b", "n9").components) - {
-        "app"
-    } == {
-        "b",
-        "zone",
-    }
+    assert set(DesiredStates(successor.state).resolve_spec("zone-b", "n9").components) - {"app"} == {"b", "zone"}
 
 
 async def test_site_can_move_twice_including_directly_under_the_coordinator(tree: Tree) -> None:
@@ -175,15 +153,11 @@ async def test_dry_run_reports_node_changes_and_writes_nothing(tree: Tree) -> No
     domain = {"name": "domains/global", "spec": {"requires_approval": True}}
     await call(root, "UpdateDomain", domain=domain)
     assert "requires approval" in await refusal(root, "StartMove", **MOVE)
-    await root.write(
-        Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(components=app("1.0"))
-    )
+    await root.write(Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(components=app("1.0")))
     await call(root, "StartMove", validate_only=True, **MOVE)
 
 
-async def test_policies_keep_their_revisions_under_a_parent_that_requires_approval(
-    tree: Tree,
-) -> None:
+async def test_policies_keep_their_revisions_under_a_parent_that_requires_approval(tree: Tree) -> None:
     domain = {"name": "domains/b", "spec": {"requires_approval": True}}
     await call(tree["b"], "UpdateDomain", domain=domain, durable_at="global")
     await tree["b"].clock.advance(seconds=1)
@@ -245,13 +219,9 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
 
     # The zone holds a certificate for the path of the successor. So nobody else gets that id.
     region = tree["b"]
-    await until(
-        lambda: get_known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end"
-    )
+    await until(lambda: get_known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end")
     for place in (root, region):
-        taken = await refusal(
-            place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain}
-        )
+        taken = await refusal(place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain})
         assert "is permanently reserved for the successor of zone" in taken
         token = enrollment_pb2.CreateJoinTokenRequest(
             domain="b", spec={"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone-b"}
@@ -261,31 +231,23 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
 
     await call(root, "StartMove", **MOVE)
     await move_when(root, "COPIED")
-    assert "only before its successor domain zone-b is created" in await refusal(
-        root, "CancelMove", domain="zone"
-    )
+    assert "only before its successor domain zone-b is created" in await refusal(root, "CancelMove", domain="zone")
 
 
 async def test_permissions_in_both_regions_are_not_sufficient(tree: Tree) -> None:
     root = tree["global"]
     for domain, member in (("a", "user:ann"), ("a", "user:bea"), ("b", "user:bea")):
         request = access_pb2.CreateRoleBindingRequest(
-            domain=domain,
-            binding_id=member[5:],
-            spec={"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": [member]},
+            domain=domain, binding_id=member[5:], spec={"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": [member]}
         )
         await root.stub.CreateRoleBinding(request, metadata=PRINCIPAL, timeout=DEADLINE_S)
     root.replica.authorizer.enforced = True
-    assert "or you do not have permission to read it" in await refusal(
-        root, "StartMove", "user:ann", **MOVE
-    )
+    assert "or you do not have permission to read it" in await refusal(root, "StartMove", "user:ann", **MOVE)
     assert "PERMISSION_DENIED" in await refusal(root, "StartMove", "user:bea", **MOVE)
 
 
 @pytest.mark.parametrize("phase", [move_pb2.MOVE_PHASE_CANCELLED, move_pb2.MOVE_PHASE_ORDERED])
-async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(
-    tree: Tree, phase: move_pb2.MovePhase
-) -> None:
+async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(tree: Tree, phase: move_pb2.MovePhase) -> None:
     root, region = tree["global"], tree["a"]
     for successor in ("zone-b", "wanted"):
         made_up = DomainMove(
@@ -323,17 +285,13 @@ async def test_zone_cannot_move_while_a_site_is_moving_under_it(tree: Tree) -> N
 
 async def test_long_error_from_another_controller_is_truncated(tree: Tree) -> None:
     root = tree["global"]
-    move = DomainMove(
-        source="zone", parent="b", successor="zone-b", order_id=1, phase=move_pb2.MOVE_PHASE_ORDERED
-    )
+    move = DomainMove(source="zone", parent="b", successor="zone-b", order_id=1, phase=move_pb2.MOVE_PHASE_ORDERED)
     await tree["b"].write(reply_key("b", move), MoveReply(order_id=1, problem="x" * 100_000))
     await until(lambda: read_reply(root.state, move, "b").problem, "the problem")
     assert 100 < build_move_message(root.state, move).waiting_for.count("x") < 1024
 
 
-async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_successor(
-    tree: Tree,
-) -> None:
+async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_successor(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await zone.write(Key("zone", "nodes/n1", LINK_STATE), live)
@@ -342,10 +300,7 @@ async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_succes
         await zone.write(Key("zone", f"enrollments/{node}", ENROLLMENT), record)
     successor = await moved(tree)
     link = (await call(successor, "GetNode", name="nodes/n1")).node.connectivity.link
-    assert (link.mode, link.reason) == (
-        connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
-        "moved",
-    )
+    assert (link.mode, link.reason) == (connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, "moved")
     assert (await move_when(root, "DONE")).absent_nodes == ["n1"]
     await successor.write(Key("zone-b", "nodes/n1", TRUST_CHAIN), TRUST_CHAIN.message())
     await successor.create_policy("zone-b", "after", durable_at="global")

@@ -31,12 +31,7 @@ class RestoredSite(Site):
         self.finish()
         backup = len(root.commits)
         write = partial(
-            Proposal.write,
-            domain="zone",
-            aspect=NODE_SPEC,
-            body=SPEC,
-            principal="user:test",
-            unconfirmed=True,
+            Proposal.write, domain="zone", aspect=NODE_SPEC, body=SPEC, principal="user:test", unconfirmed=True
         )
         for subject in (NODE, "nodes/other"):
             region.submit(partial(write, subject=subject))

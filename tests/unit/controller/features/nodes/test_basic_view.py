@@ -11,11 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.nodes.basic_view import (
-    can_fill_basic_view,
-    fill_basic_view,
-    reduce_to_basic_view,
-)
+from controller.features.nodes.basic_view import can_fill_basic_view, fill_basic_view, reduce_to_basic_view
 from controller.fleet.state_view import timestamp
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
@@ -66,9 +62,7 @@ def basic_values(nodes: Iterable[node_pb2.Node]) -> list[Any]:
 
 @examples(percent=30)
 @given(seed=st.integers(0, 10_000), is_cut_off=st.booleans())
-def test_basic_view_has_the_same_values_and_table_as_the_full_view(
-    seed: int, is_cut_off: bool
-) -> None:
+def test_basic_view_has_the_same_values_and_table_as_the_full_view(seed: int, is_cut_off: bool) -> None:
     fleet = VisitingFleet(seed, nodes=6)
     follower = Follower(fleet.controller)
     for _ in range(80):

@@ -7,13 +7,7 @@ import pytest
 from google.rpc import code_pb2
 
 from controller.features.nodes.batches import MAX_ITEMS
-from controller.replica.writes import (
-    ForwardedWriteResult,
-    LocalWriteResult,
-    WriteCall,
-    WriteContext,
-    item_request_id,
-)
+from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext, item_request_id
 from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -30,14 +24,11 @@ def creations(count: int, **fields: object) -> list[node_pb2.CreateNodeRequest]:
 def declarations(count: int, version: str) -> list[node_pb2.UpdateNodeRequest]:
     desired = node_pb2.DesiredState(components=app(version))
     return [
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/n{i}", desired_state=desired))
-        for i in range(count)
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/n{i}", desired_state=desired)) for i in range(count)
     ]
 
 
-async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(
-    root: Controller,
-) -> None:
+async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(root: Controller) -> None:
     before = root.replica.state.next_offset
 
     reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(200)))
@@ -82,9 +73,7 @@ async def test_items_succeed_and_fail_independently(root: Controller) -> None:
 async def test_retried_batch_writes_nothing_and_returns_the_same_response(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(3)))
     items = declarations(3, "v1")
-    first = await root.stub.BatchUpdateNodes(
-        node_pb2.BatchUpdateNodesRequest(items=items[:2], request_id="b-1")
-    )
+    first = await root.stub.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=items[:2], request_id="b-1"))
     before = root.replica.state.next_offset
 
     again = await root.stub.BatchUpdateNodes(
@@ -140,9 +129,7 @@ async def test_retried_batch_generates_the_same_ids(root: Controller) -> None:
 
 async def test_empty_oversized_or_duplicate_node_batch_is_rejected(root: Controller) -> None:
     for items in ([], creations(MAX_ITEMS + 1), [*creations(2), *creations(1)]):
-        code, info, _ = await refusal(
-            root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
-        )
+        code, info, _ = await refusal(root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items)))
         assert code is grpc.StatusCode.INVALID_ARGUMENT
         assert info.metadata["field"].startswith("items")
     assert not list(root.replica.state.iter_subjects("global", "nodes"))
@@ -152,21 +139,15 @@ async def test_validate_only_checks_each_item_and_writes_nothing(root: Controlle
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     before = root.replica.state.next_offset
 
-    reply = await root.stub.BatchCreateNodes(
-        node_pb2.BatchCreateNodesRequest(items=creations(2), validate_only=True)
-    )
+    reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(2), validate_only=True))
 
     assert [r.status.code for r in reply.results] == [code_pb2.ALREADY_EXISTS, code_pb2.OK]
     assert not reply.results[1].HasField("receipt")
     assert root.replica.state.next_offset == before
 
 
-@pytest.mark.parametrize(
-    "field", [{"validate_only": True}, {"request_id": "r-1"}, {"durable_at": "global"}]
-)
-async def test_item_with_a_batch_level_field_is_rejected(
-    root: Controller, field: dict[str, object]
-) -> None:
+@pytest.mark.parametrize("field", [{"validate_only": True}, {"request_id": "r-1"}, {"durable_at": "global"}])
+async def test_item_with_a_batch_level_field_is_rejected(root: Controller, field: dict[str, object]) -> None:
     items = [*creations(1, **field), node_pb2.CreateNodeRequest(node_id="other")]
 
     reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
@@ -180,16 +161,12 @@ async def test_item_with_a_batch_level_field_is_rejected(
 async def test_large_items_are_split_into_submissions_that_fit_the_log(root: Controller) -> None:
     spec = node_pb2.NodeSpec(labels={f"l{i}": "x" * 500 for i in range(40)})
 
-    reply = await root.stub.BatchCreateNodes(
-        node_pb2.BatchCreateNodesRequest(items=creations(100, spec=spec))
-    )
+    reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(100, spec=spec)))
 
     assert [r.status.code for r in reply.results] == [0] * 100
 
 
-async def test_items_for_another_master_are_forwarded_or_rejected_with_its_name(
-    tmp_path: Path,
-) -> None:
+async def test_items_for_another_master_are_forwarded_or_rejected_with_its_name(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True)
     async with zone_served(tmp_path, autonomy) as (zone, _):
         mine = node_pb2.CreateNodeRequest(node_id="n0")
@@ -199,16 +176,11 @@ async def test_items_for_another_master_are_forwarded_or_rejected_with_its_name(
         cut_off = await zone.stub.BatchCreateNodes(request)
         zone.scripted.up.add("global-control")
         zone.scripted.answer = node_pb2.BatchCreateNodesResponse(
-            results=[
-                node_pb2.NodeWriteResult(status=node_pb2.ItemStatus(), name="nodes/n1", etag="e")
-            ]
+            results=[node_pb2.NodeWriteResult(status=node_pb2.ItemStatus(), name="nodes/n1", etag="e")]
         ).SerializeToString()
         linked = await zone.stub.BatchCreateNodes(request)
 
-        assert [r.status.code for r in cut_off.results] == [
-            code_pb2.PERMISSION_DENIED,
-            code_pb2.OK,
-        ]
+        assert [r.status.code for r in cut_off.results] == [code_pb2.PERMISSION_DENIED, code_pb2.OK]
         assert cut_off.results[0].status.metadata["master_of_record"] == "global-control"
         assert [r.status.code for r in linked.results] == [0, 0]
         assert linked.results[0].etag == "e"
@@ -226,10 +198,7 @@ async def test_autonomy_is_checked_per_item(tmp_path: Path) -> None:
 
         reply = await zone.stub.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=items))
 
-        assert [r.status.code for r in reply.results] == [
-            code_pb2.OK,
-            code_pb2.FAILED_PRECONDITION,
-        ]
+        assert [r.status.code for r in reply.results] == [code_pb2.OK, code_pb2.FAILED_PRECONDITION]
         assert reply.results[0].receipt.unconfirmed
         assert reply.results[1].status.metadata["permission"] == "can_modify_policies"
 

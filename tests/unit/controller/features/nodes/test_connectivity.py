@@ -50,9 +50,7 @@ async def test_history_contains_every_transition_even_within_one_commit(tmp_path
         assert reply.HasField("as_of_time")
 
 
-async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_live(
-    tmp_path: Path,
-) -> None:
+async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_live(tmp_path: Path) -> None:
     async with zone_served(tmp_path, full_autonomy()) as (served, root):
         root.submit(lambda p: write_node(p, ROOT))
         root.submit(lambda p: write_link(p, ROOT, LIVE))
@@ -80,8 +78,6 @@ async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_li
 
 
 async def _summary(served: Controller) -> dict[int, int]:
-    request = domain_pb2.GetDomainRequest(
-        name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-    )
+    request = domain_pb2.GetDomainRequest(name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     summary = (await served.stub.GetDomain(request)).domain.summary
     return {each.mode: each.node_count for each in summary.modes}

@@ -40,9 +40,7 @@ async def report(root: Controller, node_id: str, domain: str = "global", **actua
     if config is not None:
         body.components[0].configuration.update(config)
     await root.replica.journal().submit(
-        lambda p: p.write(
-            domain, f"nodes/{node_id}", ACTUAL_STATE, body, principal=f"node:{node_id}"
-        )
+        lambda p: p.write(domain, f"nodes/{node_id}", ACTUAL_STATE, body, principal=f"node:{node_id}")
     )
 
 
@@ -84,11 +82,7 @@ async def test_get_returns_full_drift_details(drifting: Controller) -> None:
 async def test_lists_show_counts_and_filter_by_drift(drifting: Controller) -> None:
     reply = await drifting.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL))
     shown = {each.id: each.drift for each in reply.nodes}
-    assert {name: each.state for name, each in shown.items()} == {
-        "exact": IN_SPEC,
-        "old": DRIFTING,
-        "silent": UNKNOWN,
-    }
+    assert {name: each.state for name, each in shown.items()} == {"exact": IN_SPEC, "old": DRIFTING, "silent": UNKNOWN}
     assert shown["old"].drifting_object_count == 1
     assert not shown["old"].version_drifts
     assert await ids(drifting, filter="score >= 2") == ["old"]
@@ -180,11 +174,7 @@ async def test_waiver_supports_retries_and_validate_only(drifting: Controller) -
         ({"reason": ""}, grpc.StatusCode.INVALID_ARGUMENT, "reason"),
         ({"expire_time": None}, grpc.StatusCode.INVALID_ARGUMENT, "expire_time"),
         ({"expire_time": Timestamp(seconds=1)}, grpc.StatusCode.INVALID_ARGUMENT, "expire_time"),
-        (
-            {"expire_time": Timestamp(seconds=2**62)},
-            grpc.StatusCode.INVALID_ARGUMENT,
-            "expire_time",
-        ),
+        ({"expire_time": Timestamp(seconds=2**62)}, grpc.StatusCode.INVALID_ARGUMENT, "expire_time"),
         (
             {"field": "components.app.configuration.a"},
             grpc.StatusCode.FAILED_PRECONDITION,
@@ -209,9 +199,7 @@ async def test_invalid_waiver_is_rejected(
 
 
 async def test_missing_waiver_cannot_be_revoked(drifting: Controller) -> None:
-    request = node_pb2.RevokeDriftWaiverRequest(
-        name="nodes/old", field="components.app.target_version"
-    )
+    request = node_pb2.RevokeDriftWaiverRequest(name="nodes/old", field="components.app.target_version")
     code, _, text = await refusal(drifting.stub.RevokeDriftWaiver(request))
     assert code == grpc.StatusCode.NOT_FOUND
     assert "waived fields: none" in text
@@ -232,24 +220,17 @@ async def test_a_waiver_moves_with_its_node(drifting: Controller) -> None:
 
 
 async def test_watch_reports_drift_caused_by_a_policy(drifting: Controller) -> None:
-    watch = drifting.stub.WatchNodes(
-        node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20
-    )
+    watch = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20)
     steps = aiter(watch)
     first = await anext(steps)
     assert (first.changed.id, first.changed.drift.score) == ("old", 2.0)
     assert (await anext(steps)).bookmark
 
     spec = policy_pb2.PolicySpec(components=app("9.0.0"), enforced=True)
-    await drifting.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec)
-    )
+    await drifting.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec))
 
     changed = [await anext(steps), await anext(steps)]
-    assert {step.changed.id: step.changed.drift.score for step in changed} == {
-        "exact": 5.0,
-        "old": 5.0,
-    }
+    assert {step.changed.id: step.changed.drift.score for step in changed} == {"exact": 5.0, "old": 5.0}
     watch.cancel()
 
 
@@ -277,9 +258,7 @@ async def test_policy_rules_are_validated_before_the_write(root: Controller) -> 
 
 
 async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: Controller) -> None:
-    first = drifting.stub.WatchNodes(
-        node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20
-    )
+    first = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20)
     token = ""
     async for step in first:
         if step.bookmark:
@@ -287,9 +266,7 @@ async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: C
             break
     first.cancel()
     spec = policy_pb2.PolicySpec(components=app("9.0.0"), enforced=True)
-    await drifting.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec)
-    )
+    await drifting.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec))
     request = node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING", resume_token=token)
     second = drifting.stub.WatchNodes(request, timeout=20)
     shown = set()

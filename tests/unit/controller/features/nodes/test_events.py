@@ -106,9 +106,7 @@ async def test_the_phase_follows_the_updates_of_all_components(active: Controlle
         assert await phase(active) == expected, (updates, modem)
 
 
-async def test_recover_permanently_accepts_the_current_failure_but_not_the_next(
-    active: Controller,
-) -> None:
+async def test_recover_permanently_accepts_the_current_failure_but_not_the_next(active: Controller) -> None:
     await report(active, state(app="9:ROLLED_BACK"))
     why = await active.stub.ExplainNode(node_pb2.ExplainNodeRequest(name=NODE, field="phase"))
     assert why.chain[0].note == "update of app: ROLLED_BACK"
@@ -121,10 +119,7 @@ async def test_recover_permanently_accepts_the_current_failure_but_not_the_next(
 
 @pytest.mark.parametrize(
     ("word", "details", "expected"),
-    [
-        ("QUARANTINE", {"exit_condition": "never"}, "QUARANTINED"),
-        ("START_DECOMMISSION", {}, "DECOMMISSIONING"),
-    ],
+    [("QUARANTINE", {"exit_condition": "never"}, "QUARANTINED"), ("START_DECOMMISSION", {}, "DECOMMISSIONING")],
 )
 async def test_update_neither_blocks_nor_hides_a_lifecycle_decision(
     active: Controller, word: str, details: Any, expected: str
@@ -139,21 +134,16 @@ async def test_update_neither_blocks_nor_hides_a_lifecycle_decision(
 
 
 @pytest.mark.parametrize(
-    ("text", "count"),
-    [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("display_phase = UPDATING", 1)],
+    ("text", "count"), [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("display_phase = UPDATING", 1)]
 )
-async def test_change_targets_are_selected_by_the_recorded_phase(
-    active: Controller, text: str, count: int
-) -> None:
+async def test_change_targets_are_selected_by_the_recorded_phase(active: Controller, text: str, count: int) -> None:
     await report(active, state(app="1:APPLYING"))
     found = await active.stub.ListNodes(node_pb2.ListNodesRequest(filter=text, for_change=True))
     targets = find_matching_nodes(Snapshot(active.replica.nodes.columns, 0, {}), ["global"], text)
     assert len(found.nodes) == len(targets) == count
 
 
-async def test_last_known_good_state_is_the_last_report_or_the_state_embedded_in_it(
-    active: Controller,
-) -> None:
+async def test_last_known_good_state_is_the_last_report_or_the_state_embedded_in_it(active: Controller) -> None:
     damaged, unmeasured = state("2.0", app=""), node_pb2.ActualState(components=running_app("2.0"))
     damaged.components[0].damage = "a file is missing"
     for bad in (damaged, unmeasured, state("2.0", app="1:SOAKING"), state("2.0", app="1:STUCK")):
@@ -162,10 +152,7 @@ async def test_last_known_good_state_is_the_last_report_or_the_state_embedded_in
     damaged.last_known_good.components.add(name="app", version="1.0")
     await report(active, damaged)
     good = (await twin(active)).last_known_good
-    assert (good.components[0].version, good.caveat) == (
-        "1.0",
-        "some of the software is not verified",
-    )
+    assert (good.components[0].version, good.caveat) == ("1.0", "some of the software is not verified")
     await report(active, state("2.0", app="2:SUCCEEDED 1:STUCK"))
     good = (await twin(active)).last_known_good
     assert (good.components[0].version, good.is_last_report) == ("2.0", True)
@@ -194,12 +181,8 @@ async def test_a_backlog_in_one_commit_shows_each_step(active: Controller) -> No
     assert not (await listed(active, filter="tags:lab")).events
 
 
-async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(
-    active: Controller,
-) -> None:
-    await active.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="a1", spec={"parent": "global"})
-    )
+async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(active: Controller) -> None:
+    await active.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="a1", spec={"parent": "global"}))
     for home, updates, target in (("global", "1:FAILED", "a1"), ("a1", "2:STUCK", "global")):
         await active.replica.journal().submit(
             methodcaller("write", home, NODE, ACTUAL_STATE, state(app=updates), principal="node:n1")
@@ -229,9 +212,7 @@ def random_past(root: Controller, seed: int, patch: pytest.MonkeyPatch) -> list[
     patch.setattr(root.replica, "read_commits", read)
     patch.setattr(fleet_events, "wall_clock_ms", lambda: made.controller.now_ms)
     part = fleet_events.FleetEvents(root.replica)
-    patch.setattr(
-        root.stub, "ListEvents", lambda request: part.list_events(request, Caller("", ""))
-    )
+    patch.setattr(root.stub, "ListEvents", lambda request: part.list_events(request, Caller("", "")))
     return commits
 
 
@@ -248,9 +229,7 @@ async def test_drift_events_match_the_twin_at_every_point_in_time(
     for node in ("n000", "n001", "n002"):
         subject, expected = f"nodes/{node}", "UNKNOWN"
         for time_ms in sorted(times):
-            expected = next(
-                (e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected
-            )
+            expected = next((e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected)
             facts = await history.read_past_nodes(root.replica, [subject], time_ms)
             try:
                 then = build_full_node(facts, subject, Freshness(facts.state, "global", time_ms))
@@ -298,26 +277,18 @@ async def test_list_reports_its_incomplete_period_and_fabricates_no_events(
         monkeypatch.setattr(fleet_events, "MAX_CACHED_SEARCHES", 0)
         monkeypatch.setattr(fleet_events, "PAGE_TIMEOUT_S", 600)
     else:
-        old = SupersededEventFinder(
-            lambda _: True, lambda _s, _e, aspect, _ms: aspect == ACTUAL_STATE
-        )
+        old = SupersededEventFinder(lambda _: True, lambda _s, _e, aspect, _ms: aspect == ACTUAL_STATE)
         for commit in reversed(commits[:100]):
             old.scan(commit)
         commits[:] = prune_commits(commits, old.events)
     reply = await listed(root, "DRIFT", page_size=1)
     until_ms = reply.incomplete_until_time.ToMilliseconds()
     missing = [each for each in whole if each not in reply.events]
-    assert (
-        max(each.receive_time.ToMilliseconds() for each in missing)
-        <= until_ms
-        < commits[-1].time_ms
-    )
+    assert max(each.receive_time.ToMilliseconds() for each in missing) <= until_ms < commits[-1].time_ms
     assert all(each in whole for each in reply.events)
 
 
-async def test_invalid_queries_are_rejected(
-    active: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_invalid_queries_are_rejected(active: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     forged = encode_token(query_digest(node_pb2.ListEventsRequest()), f"1  0 {10**30} 0")
     questions: dict[str, Any] = {
         "page_token": {"page_token": forged},
@@ -331,9 +302,7 @@ async def test_invalid_queries_are_rejected(
     assert (await refusal(listed(active)))[1].reason == "HISTORY_QUERY_TOO_LARGE"
 
 
-async def test_refreshing_the_phases_of_a_node_does_not_reread_its_routine_reports(
-    active: Controller,
-) -> None:
+async def test_refreshing_the_phases_of_a_node_does_not_reread_its_routine_reports(active: Controller) -> None:
     for updates in ("1:APPLYING", "1:ROLLED_BACK"):
         for _ in range(150):
             await report(active, state(app=updates))
@@ -359,9 +328,5 @@ async def test_records_are_exactly_the_stored_events_of_a_node(
         for sequence, event in enumerate(map(Event.FromString, run.events), run.first_sequence)
         if event.subject == "nodes/n000"
     ]
-    records = [
-        event.record for event in (await listed(root, "RECORD", node="n000", page_size=7)).events
-    ]
-    assert sorted((record.domain, record.aspect, record.sequence) for record in records) == sorted(
-        stored
-    )
+    records = [event.record for event in (await listed(root, "RECORD", node="n000", page_size=7)).events]
+    assert sorted((record.domain, record.aspect, record.sequence) for record in records) == sorted(stored)

@@ -11,13 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE, NODE_ASSIGNMENT
 from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import build_field_rows
-from souverix.v1 import (
-    connectivity_pb2,
-    history_pb2,
-    lifecycle_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import connectivity_pb2, history_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.unit.controller.features.rollouts.rollout_steps import NAME, edit, start
 from tests.unit.controller.harness import Controller
@@ -43,13 +37,9 @@ def declared_version(explanation: history_pb2.Explanation) -> Any:
 async def test_each_key_of_a_merged_configuration_is_explained(upgraded: Controller) -> None:
     base, field = "domains/global/policies/base", "components.app.configuration"
     spec = {"components": app("", {"log": {"level": "info", "files": 3}, "old": 1})}
-    await upgraded.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain="global", policy_id="base", spec=spec)
-    )
+    await upgraded.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="base", spec=spec))
     own = {"components": app("", {"site": "lisbon", "log": {"level": "notice"}, "old": None})}
-    await upgraded.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node={"name": NODE, "desired_state": own})
-    )
+    await upgraded.stub.UpdateNode(node_pb2.UpdateNodeRequest(node={"name": NODE, "desired_state": own}))
 
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     assert node.effective_desired_state.decided_by == {field: NODE, f"{field}.log.files": base}
@@ -65,9 +55,7 @@ async def test_each_key_of_a_merged_configuration_is_explained(upgraded: Control
         assert [(each.role, each.event.resource) for each in chain] == expected, key
 
 
-async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(
-    upgraded: Controller,
-) -> None:
+async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(upgraded: Controller) -> None:
     await start(upgraded)
     await edit(upgraded, app("3.0"), needs_approval=True)
     reply = await explain(upgraded, "target_version")
@@ -78,17 +66,13 @@ async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(
     assert node.drift.delays[-1].message.endswith("of global/r1 awaits approval")
 
 
-async def test_viewers_learn_nothing_about_a_domain_that_the_node_has_left(
-    upgraded: Controller,
-) -> None:
+async def test_viewers_learn_nothing_about_a_domain_that_the_node_has_left(upgraded: Controller) -> None:
     policy = "domains/left/policies/hidden"
     record = NODE_ASSIGNMENT.message(pins={policy: "1-a"}, steps=[{"source": policy}])
     await report(upgraded, record, NODE_ASSIGNMENT)
     for reply in (
         await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE)),
-        await upgraded.stub.ListEvents(
-            node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
-        ),
+        await upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])),
         await explain(upgraded, "steps"),
     ):
         assert "hidden" not in str(reply)
@@ -99,9 +83,7 @@ async def test_effective_version_is_explained_level_by_level(upgraded: Controlle
     policy.spec.components["app"].target_version = "2.0.0"
     await upgraded.stub.CreatePolicy(policy)
     declared = node_pb2.DesiredState(components=app("1.4.9"))
-    await upgraded.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared))
-    )
+    await upgraded.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared)))
 
     near = await explain(upgraded, "target_version")
     assert near.value.string_value == "1.4.9"
@@ -111,9 +93,7 @@ async def test_effective_version_is_explained_level_by_level(upgraded: Controlle
     ]
     assert "more specific" in near.chain[1].note
 
-    change = policy_pb2.UpdatePolicyRequest(
-        policy=policy_pb2.Policy(name="domains/global/policies/base")
-    )
+    change = policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name="domains/global/policies/base"))
     change.policy.spec.CopyFrom(policy.spec)
     change.policy.spec.enforced = True
     await upgraded.stub.UpdatePolicy(change)
@@ -140,9 +120,7 @@ async def test_precedence_between_policies_of_one_domain_is_explained(upgraded: 
         (OVERRIDDEN, "a"),
     ]
     assert all("it has a higher priority (1 > 0)" in step.note for step in chain)
-    change = policy_pb2.UpdatePolicyRequest(
-        policy=policy_pb2.Policy(name="domains/global/policies/b")
-    )
+    change = policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name="domains/global/policies/b"))
     change.policy.spec.components["app"].target_version = "2.0.9"
     change.update_mask.paths[:] = ["spec.components", "spec.priority"]
     await upgraded.stub.UpdatePolicy(change)
@@ -150,20 +128,14 @@ async def test_precedence_between_policies_of_one_domain_is_explained(upgraded: 
     assert all("its name sorts later" in step.note for step in chain)
 
 
-async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(
-    upgraded: Controller,
-) -> None:
+async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(upgraded: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version, policy.spec.version = "2.0.0", "p2"
-    policy.spec.components["app"].configuration.update(
-        {"stir": {"mode": "enforce", "a.b": 1}, "constraints": {"x": 1}}
-    )
+    policy.spec.components["app"].configuration.update({"stir": {"mode": "enforce", "a.b": 1}, "constraints": {"x": 1}})
     policy.spec.components["agent"].target_version = "1.5"
     policy.spec.components["agent"].configuration.update({"log": "debug"})
     await upgraded.stub.CreatePolicy(policy)
-    actual = node_pb2.ActualState(
-        components=running_app("1.0.0"), policy="other", policy_version="p1"
-    )
+    actual = node_pb2.ActualState(components=running_app("1.0.0"), policy="other", policy_version="p1")
     actual.components.add(name="agent", version="1.4")
     await report(upgraded, actual, ACTUAL_STATE)
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
@@ -187,9 +159,7 @@ async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
 
 
-async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(
-    upgraded: Controller,
-) -> None:
+async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(upgraded: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.priority = 1
     await upgraded.stub.CreatePolicy(policy)
@@ -197,10 +167,7 @@ async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(
     reply = await explain(upgraded, "policy_version")
     shown = reply.value.struct_value
     assert (shown["policy"], shown["actual_policy"]) == ("base", "other")
-    assert [(s.role, s.event.resource) for s in reply.chain] == [
-        (INPUT, NODE),
-        (INPUT, "domains/global/policies/base"),
-    ]
+    assert [(s.role, s.event.resource) for s in reply.chain] == [(INPUT, NODE), (INPUT, "domains/global/policies/base")]
 
 
 @pytest.mark.parametrize(
@@ -217,9 +184,7 @@ async def test_losing_value_reports_the_deciding_reason(
     def decide(proposal: Proposal) -> None:
         for version, claims in (("lost", loser), ("won", winner)):
             desired = node_pb2.DesiredState(components=app(version))
-            proposal.write(
-                "global", NODE, DESIRED_STATE, desired, principal="user:a", context=(), **claims
-            )
+            proposal.write("global", NODE, DESIRED_STATE, desired, principal="user:a", context=(), **claims)
 
     await upgraded.replica.journal().submit(decide)
     decides, lost = (await explain(upgraded, "desired_state")).chain
@@ -245,18 +210,13 @@ async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Con
 
 async def test_reports_drift_and_authority_are_explained(upgraded: Controller) -> None:
     declared = node_pb2.DesiredState(components=app("1.4.9"))
-    await upgraded.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared))
-    )
+    await upgraded.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared)))
     version = await explain(upgraded, "version")
     assert version.field == "actual_state.reported_version"
     assert [s.event.aspect for s in version.chain] == ["actual_state"]
     drift = await explain(upgraded, "drift.score")
     assert drift.value.number_value > 0
-    assert [(s.role, s.event.aspect) for s in drift.chain] == [
-        (INPUT, "actual_state"),
-        (INPUT, "desired_state"),
-    ]
+    assert [(s.role, s.event.aspect) for s in drift.chain] == [(INPUT, "actual_state"), (INPUT, "desired_state")]
     authority = await explain(upgraded, "authority.master_of_record")
     assert authority.value.string_value == "global-control"
     assert authority.chain[0].event.aspect == "genesis"

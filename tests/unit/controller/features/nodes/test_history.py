@@ -18,13 +18,7 @@ from federation.errors import NotFound
 from federation.events import codec
 from federation.events.aspects import INVENTORY, LOCAL_EVENT
 from federation.events.codec import ASPECTS
-from souverix.v1 import (
-    domain_pb2,
-    history_pb2,
-    node_pb2,
-    observation_pb2,
-    policy_pb2,
-)
+from souverix.v1 import domain_pb2, history_pb2, node_pb2, observation_pb2, policy_pb2
 from tests.components import running_app
 from tests.examples import seeds
 from tests.unit.controller.harness import Controller
@@ -51,11 +45,7 @@ async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
 async def test_events_are_listed_newest_first_with_their_author(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
 
-    assert [MessageToDict(e.document)["components"][0]["version"] for e in reports] == [
-        "1.4.7",
-        "1.4.6",
-        "1.4.5",
-    ]
+    assert [MessageToDict(e.document)["components"][0]["version"] for e in reports] == ["1.4.7", "1.4.6", "1.4.5"]
     assert [e.status for e in reports] == [
         history_pb2.EVENT_STATUS_CURRENT,
         history_pb2.EVENT_STATUS_SUPERSEDED,
@@ -79,9 +69,7 @@ async def test_event_from_a_newer_release_is_listed_as_unknown(
     assert not newest.HasField("document")
 
 
-async def test_after_a_move_only_the_events_of_the_new_domain_are_current(
-    upgraded: Controller,
-) -> None:
+async def test_after_a_move_only_the_events_of_the_new_domain_are_current(upgraded: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
     creation.spec.parent = "global"
     await upgraded.stub.CreateDomain(creation)
@@ -90,10 +78,7 @@ async def test_after_a_move_only_the_events_of_the_new_domain_are_current(
     placements = await events(upgraded, aspects=["placement", "lifecycle"])
 
     current = [e for e in placements if e.status == history_pb2.EVENT_STATUS_CURRENT]
-    assert {(e.aspect, e.domain) for e in current} == {
-        ("placement", "edge-a1"),
-        ("lifecycle", "edge-a1"),
-    }
+    assert {(e.aspect, e.domain) for e in current} == {("placement", "edge-a1"), ("lifecycle", "edge-a1")}
     assert len(current) == 2
     assert len(placements) > len(current)
 
@@ -101,9 +86,7 @@ async def test_after_a_move_only_the_events_of_the_new_domain_are_current(
 @pytest.mark.parametrize("page_size", [1, 2, 3, 100])
 async def test_event_pages_combine_into_the_full_list(upgraded: Controller, page_size: int) -> None:
     await upgraded.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name=NODE, spec=node_pb2.NodeSpec(zone="north"))
-        )
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, spec=node_pb2.NodeSpec(zone="north")))
     )
     found = await events(upgraded, page_size=page_size)
 
@@ -126,15 +109,11 @@ async def test_a_deleted_node_keeps_its_events(upgraded: Controller) -> None:
 async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
     middle = reports[1].receive_time
-    within = await events(
-        upgraded, aspects=["actual_state"], start_time=middle, end_time=reports[0].receive_time
-    )
+    within = await events(upgraded, aspects=["actual_state"], start_time=middle, end_time=reports[0].receive_time)
     received = [e.receive_time.ToNanoseconds() for e in reports]
     wanted = [t for t in received if received[1] <= t < received[0]]
     assert [e.receive_time.ToNanoseconds() for e in within] == wanted
-    code, info, _ = await refusal(
-        upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"]))
-    )
+    code, info, _ = await refusal(upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"])))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
 
@@ -163,9 +142,7 @@ async def test_slow_read_ends_the_page_early_and_the_next_page_continues(
 ) -> None:
     whole = await events(upgraded)
     monkeypatch.setattr("controller.features.nodes.events.PAGE_TIMEOUT_S", -1)
-    reply = await upgraded.stub.ListEvents(
-        node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
-    )
+    reply = await upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"]))
     assert reply.next_page_token
     assert len(reply.events) < len(whole)
     assert await events(upgraded) == whole
@@ -187,9 +164,7 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
     await root.clock.advance(seconds=0.01)
-    change = policy_pb2.UpdatePolicyRequest(
-        policy=policy_pb2.Policy(name="domains/global/policies/base")
-    )
+    change = policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name="domains/global/policies/base"))
     change.policy.spec.components["app"].target_version = "2.0.0"
     await root.stub.UpdatePolicy(change)
     for number in range(5):
@@ -208,15 +183,11 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
     assert now.effective_desired_state.desired_state.target_version == "2.0.0"
 
 
-async def test_unavailable_times_are_rejected(
-    upgraded: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     before = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=1))
     code, _, _ = await refusal(upgraded.stub.GetNode(before))
     assert code is grpc.StatusCode.NOT_FOUND
-    ahead = node_pb2.GetNodeRequest(
-        name=NODE, as_of_time=Timestamp(seconds=int(time.time()) + 3600)
-    )
+    ahead = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=int(time.time()) + 3600))
     code, info, _ = await refusal(upgraded.stub.GetNode(ahead))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
     monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
@@ -225,9 +196,7 @@ async def test_unavailable_times_are_rejected(
 
 
 @seeds(1, thorough=3)
-async def test_historical_view_matches_the_state_replayed_to_that_commit(
-    root: Controller, seed: int
-) -> None:
+async def test_historical_view_matches_the_state_replayed_to_that_commit(root: Controller, seed: int) -> None:
     """On a random history, facts read back to a commit are those of the state folded up to it."""
     made = RandomFleet(seed, nodes=5)
     replica = root.replica
@@ -283,22 +252,16 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
         assert not wanted
 
 
-async def test_historical_list_is_filtered_ordered_and_paginated_by_historical_values(
-    root: Controller,
-) -> None:
+async def test_historical_list_is_filtered_ordered_and_paginated_by_historical_values(root: Controller) -> None:
     for node in ("n1", "n2", "n3"):
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node))
     spec = node_pb2.NodeSpec(tags=["lab"])
-    await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n2", spec=spec))
-    )
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n2", spec=spec)))
     await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
     await root.clock.advance(seconds=0.01)
-    await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=spec))
-    )
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=spec)))
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n3"))
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n4"))
 

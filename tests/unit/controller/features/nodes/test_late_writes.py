@@ -25,9 +25,7 @@ NODE = "nodes/n1"
 async def declare_zone(root: Controller) -> MemoryController:
     """A zone below the root, its controller in memory."""
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
-    zone.state = FederationState(
-        zone.name, Ed25519Verifier(), bytes.fromhex(root.config.trust.root_public_key)
-    )
+    zone.state = FederationState(zone.name, Ed25519Verifier(), bytes.fromhex(root.config.trust.root_public_key))
     declaration = DomainDeclaration(
         domain="edge-a1",
         spec=domain_pb2.DomainSpec(parent=ROOT),
@@ -38,10 +36,7 @@ async def declare_zone(root: Controller) -> MemoryController:
     )
     await root.replica.journal().submit(
         lambda p: declare_domain(
-            partial(p.write, principal="user:test"),
-            declaration,
-            p.state.authority.get_term(ROOT),
-            p.wall_ms,
+            partial(p.write, principal="user:test"), declaration, p.state.authority.get_term(ROOT), p.wall_ms
         )
     )
     for commit in await root.replica.read_commits(0, 1 << 20):
@@ -50,9 +45,7 @@ async def declare_zone(root: Controller) -> MemoryController:
     return zone
 
 
-async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
-    tmp_path: Path,
-) -> None:
+async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(tmp_path: Path) -> None:
     async with root_served(tmp_path / "root") as root:
         zone = await declare_zone(root)
         zone.declare("hall", "edge-a1")
@@ -67,13 +60,9 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
             ]
         )
         await hand_over(zone, root)
-        await root.replica.journal().submit(
-            lambda p: move_node(p, NODE, "edge-a1", "hall", principal="user:alice")
-        )
+        await root.replica.journal().submit(lambda p: move_node(p, NODE, "edge-a1", "hall", principal="user:alice"))
         zone.submit(
-            lambda p: p.write(
-                "edge-a1", NODE, NODE_SPEC, node_pb2.NodeSpec(region="late"), principal="user:bob"
-            )
+            lambda p: p.write("edge-a1", NODE, NODE_SPEC, node_pb2.NodeSpec(region="late"), principal="user:bob")
         )
 
         with root.replica.changes.subscribe() as changes:

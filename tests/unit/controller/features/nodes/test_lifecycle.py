@@ -33,17 +33,13 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path, (*FEATURES, maintenance_expiry)) as served:
         hardware = supply_chain_pb2.HardwareIdentity(serial="HW-1")
         await served.stub.CreateNode(
-            node_pb2.CreateNodeRequest(
-                node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware, tags=["lab"])
-            )
+            node_pb2.CreateNodeRequest(node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware, tags=["lab"]))
         )
         yield served
 
 
 def asking(transition: str, **fields: Any) -> node_pb2.TransitionNodeRequest:
-    return node_pb2.TransitionNodeRequest(
-        name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}", **fields
-    )
+    return node_pb2.TransitionNodeRequest(name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}", **fields)
 
 
 async def move(controller: Controller, *transitions: str, **fields: Any) -> Any:
@@ -58,9 +54,7 @@ async def timeline(controller: Controller) -> list[Any]:
     """The states that the node has entered, oldest first."""
     request = node_pb2.ListEventsRequest(node="n1", aspects=["lifecycle"])
     events = reversed((await controller.stub.ListEvents(request)).events)
-    return [
-        ParseDict(MessageToDict(e.record.document), lifecycle_pb2.LifecycleState()) for e in events
-    ]
+    return [ParseDict(MessageToDict(e.record.document), lifecycle_pb2.LifecycleState()) for e in events]
 
 
 async def test_node_lists_its_allowed_transitions(controller: Controller) -> None:
@@ -72,13 +66,9 @@ async def test_node_lists_its_allowed_transitions(controller: Controller) -> Non
     assert "LIFECYCLE_TRANSITION_ENTER_MAINTENANCE" not in allowed
 
 
-async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(
-    controller: Controller,
-) -> None:
+async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(controller: Controller) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
-    reply = await move(
-        controller, "QUARANTINE", reason="firmware differs", exit_condition="firmware 2.1.3"
-    )
+    reply = await move(controller, "QUARANTINE", reason="firmware differs", exit_condition="firmware 2.1.3")
     assert reply.receipt.controller == "global-control"
     lifecycle = reply.node.lifecycle
     assert lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
@@ -90,16 +80,12 @@ async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(
         lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE,
         lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED,
     ]
-    domain = domain_pb2.GetDomainRequest(
-        name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
-    )
+    domain = domain_pb2.GetDomainRequest(name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     summary = (await controller.stub.GetDomain(domain)).domain.summary
     assert [(p.phase, p.node_count) for p in summary.phases] == [(lifecycle.phase, 1)]
 
 
-async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(
-    controller: Controller,
-) -> None:
+async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(controller: Controller) -> None:
     code, info, message = await refusal(controller.stub.TransitionNode(asking("ACTIVATE")))
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert info.metadata["state"] == "PROVISIONING"
@@ -117,16 +103,12 @@ async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(
         (asking("ENTER_MAINTENANCE"), "expire_time"),
     ],
 )
-async def test_invalid_input_error_identifies_the_field(
-    controller: Controller, request_: Any, field: str
-) -> None:
+async def test_invalid_input_error_identifies_the_field(controller: Controller, request_: Any, field: str) -> None:
     code, info, _ = await refusal(controller.stub.TransitionNode(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_transitions_support_etags_retries_and_validate_only(
-    controller: Controller,
-) -> None:
+async def test_transitions_support_etags_retries_and_validate_only(controller: Controller) -> None:
     stale = asking("ENROLL", etag="stale")
     code, _, _ = await refusal(controller.stub.TransitionNode(stale))
     assert code is grpc.StatusCode.ABORTED
@@ -158,9 +140,7 @@ async def test_maintenance_expires_automatically(controller: Controller) -> None
     assert last.decided_by == "controller:global-control"
 
 
-async def test_temporary_clock_jump_does_not_expire_maintenance(
-    controller: Controller,
-) -> None:
+async def test_temporary_clock_jump_does_not_expire_maintenance(controller: Controller) -> None:
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
     ends_ms = {"nodes/n1": 3_600_000, "nodes/n2": 2_000}
     for name, span_ms in ends_ms.items():
@@ -185,9 +165,7 @@ async def test_temporary_clock_jump_does_not_expire_maintenance(
     assert await state("nodes/n1") == "MAINTENANCE_SCHEDULED"
 
 
-async def test_replacing_hardware_preserves_the_twin_and_its_history(
-    controller: Controller,
-) -> None:
+async def test_replacing_hardware_preserves_the_twin_and_its_history(controller: Controller) -> None:
     await move(controller, "ENROLL")
     fresh = supply_chain_pb2.HardwareIdentity(serial="HW-2")
     reply = await move(controller, "REPLACE_HARDWARE", reason="broken", hardware=fresh)

@@ -45,9 +45,7 @@ def ids(reply: node_pb2.ListNodesResponse) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_filter_combines_with_other_fields_and_matches_are_counted(
-    root: Controller,
-) -> None:
+async def test_filter_combines_with_other_fields_and_matches_are_counted(root: Controller) -> None:
     await register(root, "a", "b", "c", tags=["lab"])
     await register(root, "d")
     for node, version in (("a", "1.4.9"), ("b", "1.4.10"), ("d", "1.4.9")):
@@ -79,17 +77,12 @@ async def test_order_is_consistent_across_pages_and_bound_to_the_token(root: Con
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
-async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(
-    root: Controller,
-) -> None:
+async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(root: Controller) -> None:
     desired = node_pb2.DesiredState()
     desired.components["app"].configuration.update({"text": "x" * 60_000})
     names = [f"n{number:02}" for number in range(50)]
     await asyncio.gather(
-        *(
-            root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=name, desired_state=desired))
-            for name in names
-        )
+        *(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=name, desired_state=desired)) for name in names)
     )
     request = node_pb2.ListNodesRequest(order_by="id desc", view=node_pb2.NODE_VIEW_FULL)
     found: list[str] = []
@@ -132,9 +125,7 @@ async def test_invalid_filter_or_order_error_identifies_the_field(root: Controll
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_filtered_watch_reports_nodes_that_start_or_stop_matching(
-    root: Controller,
-) -> None:
+async def test_filtered_watch_reports_nodes_that_start_or_stop_matching(root: Controller) -> None:
     await register(root, "a", "b")
     await report(root, "a", "1.3.0")
     watch = root.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="version < 1.4"))
@@ -216,18 +207,10 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> Non
 async def test_each_component_can_be_listed_filtered_and_sorted(root: Controller) -> None:
     for node, version, viewed in (("a", "2.10", ""), ("b", "2.9", "sip")):
         desired = {"components": {"sip": {"target_version": "2.10"}}}
-        request = node_pb2.CreateNodeRequest(
-            node_id=node, spec={"component_type": viewed}, desired_state=desired
-        )
+        request = node_pb2.CreateNodeRequest(node_id=node, spec={"component_type": viewed}, desired_state=desired)
         await root.stub.CreateNode(request)
-        components = [
-            {"name": "db", "version": "7", "config_hash": node},
-            {"name": "sip", "version": version},
-        ]
-        await root.write(
-            Key("global", f"nodes/{node}", ACTUAL_STATE),
-            node_pb2.ActualState(components=components),
-        )
+        components = [{"name": "db", "version": "7", "config_hash": node}, {"name": "sip", "version": version}]
+        await root.write(Key("global", f"nodes/{node}", ACTUAL_STATE), node_pb2.ActualState(components=components))
 
     for condition, expected in {
         "version.sip < 2.10": ["b"],
@@ -236,12 +219,7 @@ async def test_each_component_can_be_listed_filtered_and_sorted(root: Controller
         "target_version.db:* OR version.web < 9": [],
         "version:* OR target_version:*": ["b"],
     }.items():
-        reply = await root.stub.ListNodes(
-            node_pb2.ListNodesRequest(filter=condition, order_by="version.sip")
-        )
+        reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(filter=condition, order_by="version.sip"))
         assert [each.id for each in reply.nodes] == expected, condition
     actual = reply.nodes[0].actual_state
-    assert (actual.reported_version, [each.version for each in actual.components]) == (
-        "2.9",
-        ["7", "2.9"],
-    )
+    assert (actual.reported_version, [each.version for each in actual.components]) == ("2.9", ["7", "2.9"])

@@ -8,14 +8,7 @@ from google.protobuf.json_format import MessageToDict
 
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
-from souverix.v1 import (
-    connectivity_pb2,
-    domain_pb2,
-    node_pb2,
-    observation_pb2,
-    reconnect_pb2,
-    supply_chain_pb2,
-)
+from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, observation_pb2, reconnect_pb2, supply_chain_pb2
 from tests.components import running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
@@ -39,9 +32,7 @@ async def ids(root: Controller, **query: object) -> list[str]:
 
 
 async def test_pagination_is_ordered_by_id_and_terminates(root: Controller) -> None:
-    await create_nodes(
-        root, *(node_pb2.CreateNodeRequest(node_id=f"n{i:02}") for i in reversed(range(25)))
-    )
+    await create_nodes(root, *(node_pb2.CreateNodeRequest(node_id=f"n{i:02}") for i in reversed(range(25))))
     request = node_pb2.ListNodesRequest(page_size=10)
     pages = []
     while True:
@@ -110,9 +101,7 @@ async def test_subtree_is_included_on_request(root: Controller) -> None:
     creation.spec.parent = "global"
     await root.stub.CreateDomain(creation)
     await create_nodes(
-        root,
-        node_pb2.CreateNodeRequest(node_id="below", domain="region-a"),
-        node_pb2.CreateNodeRequest(node_id="top"),
+        root, node_pb2.CreateNodeRequest(node_id="below", domain="region-a"), node_pb2.CreateNodeRequest(node_id="top")
     )
 
     assert await ids(root) == ["below", "top"]
@@ -180,9 +169,7 @@ async def test_missing_blob_returns_not_found(root: Controller) -> None:
 
 
 async def test_read_mask_of_a_list_applies_to_each_node(root: Controller) -> None:
-    await create_nodes(
-        root, node_pb2.CreateNodeRequest(node_id="a"), node_pb2.CreateNodeRequest(node_id="b")
-    )
+    await create_nodes(root, node_pb2.CreateNodeRequest(node_id="a"), node_pb2.CreateNodeRequest(node_id="b"))
 
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(read_mask=FieldMask(paths=["id"])))
 

@@ -14,8 +14,7 @@ DOMAINS = ["north", "south"]
 
 def unreachable(*domains: str, unacknowledged: tuple[str, ...] = ()) -> mock.Mock:
     return mock.Mock(
-        unreachable_domains=lambda _: dict.fromkeys(domains, 0),
-        unacknowledged_domains=lambda _: unacknowledged,
+        unreachable_domains=lambda _: dict.fromkeys(domains, 0), unacknowledged_domains=lambda _: unacknowledged
     )
 
 

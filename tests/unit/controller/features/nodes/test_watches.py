@@ -33,13 +33,9 @@ async def until_bookmark(stream: Any) -> tuple[list[Any], str]:
         steps.append(step)
 
 
-async def create(
-    root: Controller, node_id: str, domain: str = "", tags: tuple[str, ...] = ()
-) -> None:
+async def create(root: Controller, node_id: str, domain: str = "", tags: tuple[str, ...] = ()) -> None:
     await root.stub.CreateNode(
-        node_pb2.CreateNodeRequest(
-            node_id=node_id, domain=domain, spec=node_pb2.NodeSpec(tags=tags)
-        )
+        node_pb2.CreateNodeRequest(node_id=node_id, domain=domain, spec=node_pb2.NodeSpec(tags=tags))
     )
 
 
@@ -95,9 +91,7 @@ async def test_watch_sends_the_state_then_a_bookmark_then_changes(root: Controll
     assert (removed.deleted, removed.cause) == ("nodes/a", reads_pb2.REMOVAL_CAUSE_DELETED)
 
 
-async def test_node_that_moves_out_or_stops_matching_is_removed_with_the_cause(
-    root: Controller,
-) -> None:
+async def test_node_that_moves_out_or_stops_matching_is_removed_with_the_cause(root: Controller) -> None:
     await create_domain(root, "edge-a1")
     await create_domain(root, "edge-a2")
     await create(root, "n1", "edge-a1", ("x",))
@@ -155,9 +149,7 @@ async def test_changes_outside_the_read_mask_are_omitted(root: Controller) -> No
     await until_bookmark(stream)
 
     zone = node_pb2.Node(name="nodes/a", spec=node_pb2.NodeSpec(zone="north"))
-    await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node=zone, update_mask={"paths": ["spec.zone"]})
-    )
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=zone, update_mask={"paths": ["spec.zone"]}))
     await set_tags(root, "a", "x")
     step = await next_of(stream)
     stream.cancel()

@@ -33,12 +33,7 @@ async def test_created_node_is_returned_with_its_fields(root: Controller) -> Non
     )
 
     node = reply.node
-    assert (node.name, node.id, node.domain, node.placement_epoch) == (
-        "nodes/n1",
-        "n1",
-        "global",
-        1,
-    )
+    assert (node.name, node.id, node.domain, node.placement_epoch) == ("nodes/n1", "n1", "global", 1)
     assert node.spec.display_name == "one"
     assert node.desired_state.components["app"].target_version == "v1"
     assert node.lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
@@ -48,9 +43,7 @@ async def test_created_node_is_returned_with_its_fields(root: Controller) -> Non
     assert not node.HasField("connectivity")
     assert reply.receipt.controller == "global-control"
     assert list(reply.receipt.durable_at) == ["global"]
-    assert (
-        await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
-    ).node.etag == node.etag
+    assert (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node.etag == node.etag
 
 
 async def test_id_is_never_reused(root: Controller) -> None:
@@ -73,15 +66,11 @@ async def test_generated_id_is_stable_across_retries(root: Controller) -> None:
     assert second.receipt.commit_offset == first.receipt.commit_offset
 
 
-async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(
-    root: Controller,
-) -> None:
+async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(root: Controller) -> None:
     before = root.replica.state.next_offset
 
     reply = await root.stub.CreateNode(
-        node_pb2.CreateNodeRequest(
-            node_id="n1", spec=node_pb2.NodeSpec(region="north"), validate_only=True
-        )
+        node_pb2.CreateNodeRequest(node_id="n1", spec=node_pb2.NodeSpec(region="north"), validate_only=True)
     )
 
     assert reply.node.spec.region == "north"
@@ -98,28 +87,20 @@ async def test_invalid_field_is_reported(root: Controller) -> None:
         (node_pb2.CreateNodeRequest(spec=node_pb2.NodeSpec(tags=["", "a"])), "spec.tags[0]"),
         (
             node_pb2.CreateNodeRequest(
-                desired_state=node_pb2.DesiredState(
-                    constraints=node_pb2.Constraints(min_battery_pct=101)
-                )
+                desired_state=node_pb2.DesiredState(constraints=node_pb2.Constraints(min_battery_pct=101))
             ),
             "desired_state.constraints.min_battery_pct",
         ),
         (
-            node_pb2.CreateNodeRequest(
-                desired_state=node_pb2.DesiredState(components={"-": node_pb2.ComponentSpec()})
-            ),
+            node_pb2.CreateNodeRequest(desired_state=node_pb2.DesiredState(components={"-": node_pb2.ComponentSpec()})),
             "desired_state.components",
         ),
         (
-            node_pb2.CreateNodeRequest(
-                desired_state=node_pb2.DesiredState(components={"a": node_pb2.ComponentSpec()})
-            ),
+            node_pb2.CreateNodeRequest(desired_state=node_pb2.DesiredState(components={"a": node_pb2.ComponentSpec()})),
             "desired_state.components.a",
         ),
         (
-            node_pb2.CreateNodeRequest(
-                desired_state=node_pb2.DesiredState(components=app("", {"a": "x" * 70_000}))
-            ),
+            node_pb2.CreateNodeRequest(desired_state=node_pb2.DesiredState(components=app("", {"a": "x" * 70_000}))),
             "desired_state",
         ),
     ):
@@ -134,9 +115,7 @@ async def test_update_changes_only_masked_fields(root: Controller) -> None:
 
     reply = await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(
-                name="nodes/n1", spec=node_pb2.NodeSpec(display_name="two", zone="z1")
-            ),
+            node=node_pb2.Node(name="nodes/n1", spec=node_pb2.NodeSpec(display_name="two", zone="z1")),
             update_mask=FieldMask(paths=["spec.display_name", "spec.tags"]),
         )
     )
@@ -158,9 +137,7 @@ async def test_mask_with_an_immutable_field_is_rejected_with_its_path(
     root: Controller, path: str, problem: str
 ) -> None:
     await create(root)
-    request = node_pb2.UpdateNodeRequest(
-        node=node_pb2.Node(name="nodes/n1"), update_mask=FieldMask(paths=[path])
-    )
+    request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1"), update_mask=FieldMask(paths=[path]))
     code, info, message = await refusal(root.stub.UpdateNode(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "update_mask")
     assert problem in message
@@ -170,9 +147,7 @@ async def test_update_without_mask_changes_the_fields_that_are_set(root: Control
     await create(root, spec=node_pb2.NodeSpec(display_name="one", tags=["a"]))
 
     reply = await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name="nodes/n1", spec=node_pb2.NodeSpec(tags=["b"]))
-        )
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=node_pb2.NodeSpec(tags=["b"])))
     )
 
     assert reply.node.spec == node_pb2.NodeSpec(display_name="one", tags=["b"])
@@ -183,18 +158,14 @@ async def test_stale_etag_is_rejected_with_the_current_etag(root: Controller) ->
     new = await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(
-                name="nodes/n1",
-                desired_state=node_pb2.DesiredState(components=app("v2")),
-                etag=old.etag,
+                name="nodes/n1", desired_state=node_pb2.DesiredState(components=app("v2")), etag=old.etag
             )
         )
     )
 
     code, info, _ = await refusal(
         root.stub.UpdateNode(
-            node_pb2.UpdateNodeRequest(
-                node=node_pb2.Node(name="nodes/n1", etag=old.etag, spec=node_pb2.NodeSpec())
-            )
+            node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", etag=old.etag, spec=node_pb2.NodeSpec()))
         )
     )
 
@@ -228,9 +199,7 @@ async def test_empty_desired_state_clears_the_declaration(root: Controller) -> N
     await create(root, desired_state=node_pb2.DesiredState(components=app("v1")))
 
     reply = await root.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(
-            node=node_pb2.Node(name="nodes/n1"), update_mask=FieldMask(paths=["desired_state"])
-        )
+        node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1"), update_mask=FieldMask(paths=["desired_state"]))
     )
 
     assert not reply.node.HasField("desired_state")
@@ -264,9 +233,7 @@ async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
 async def test_batch_items_preserve_unspecified_fields(root: Controller) -> None:
     await create(root, desired_state=node_pb2.DesiredState(policy="base"))
     item = node_pb2.UpdateNodeRequest(
-        node=node_pb2.Node(
-            name="nodes/n1", desired_state=node_pb2.DesiredState(components=app("v2"))
-        )
+        node=node_pb2.Node(name="nodes/n1", desired_state=node_pb2.DesiredState(components=app("v2")))
     )
     await root.stub.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=[item]))
 
@@ -277,9 +244,7 @@ async def test_batch_items_preserve_unspecified_fields(root: Controller) -> None
 async def test_request_id_reused_for_a_different_request_is_rejected(root: Controller) -> None:
     await create(root, "n1", request_id="r-1")
 
-    code, info, _ = await refusal(
-        root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2", request_id="r-1"))
-    )
+    code, info, _ = await refusal(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2", request_id="r-1")))
 
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
@@ -314,9 +279,7 @@ async def test_read_mask_omits_other_fields(root: Controller) -> None:
 
     assert reply.node == node_pb2.Node(id="n1", spec=node_pb2.NodeSpec(region="north"))
     code, info, _ = await refusal(
-        root.stub.GetNode(
-            node_pb2.GetNodeRequest(name="nodes/n1", read_mask=FieldMask(paths=["nonsense"]))
-        )
+        root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1", read_mask=FieldMask(paths=["nonsense"])))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "read_mask")
 
@@ -327,13 +290,9 @@ async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Cont
         creation.spec.parent = "global"
         await root.stub.CreateDomain(creation)
     node = await create(root, domain="edge-a1", spec=node_pb2.NodeSpec(region="north"))
-    request = node_pb2.MoveNodeRequest(
-        name="nodes/n1", domain="edge-a2", etag=node.etag, request_id="m-1"
-    )
+    request = node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2", etag=node.etag, request_id="m-1")
 
-    preview = await root.stub.MoveNode(
-        node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2", validate_only=True)
-    )
+    preview = await root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2", validate_only=True))
     moved = await root.stub.MoveNode(request)
     again = await root.stub.MoveNode(request)
 
@@ -343,9 +302,7 @@ async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Cont
     assert again.receipt.repeated_request
     listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(domain="edge-a1"))
     assert not listed.nodes
-    code, info, _ = await refusal(
-        root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2"))
-    )
+    code, info, _ = await refusal(root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2")))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
 
 
@@ -368,15 +325,10 @@ async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -
         for desired in (node_pb2.DesiredState(components=app("v2")), both):
             code, info, _ = await refusal(
                 zone.stub.UpdateNode(
-                    node_pb2.UpdateNodeRequest(
-                        node=node_pb2.Node(name="nodes/n1", desired_state=desired)
-                    )
+                    node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
                 )
             )
-            assert (code, info.reason) == (
-                grpc.StatusCode.FAILED_PRECONDITION,
-                "NOT_MASTER_OF_RECORD",
-            )
+            assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
             assert info.metadata["permission"] == "can_deploy_versions"
 
 
@@ -384,37 +336,24 @@ async def test_write_is_forwarded_to_the_master_with_the_id_filled_in(tmp_path: 
     autonomy = authority_pb2.Autonomy()
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         zone.scripted.up.add("global-control")
-        zone.scripted.answer = node_pb2.CreateNodeResponse(
-            node=node_pb2.Node(id="there")
-        ).SerializeToString()
+        zone.scripted.answer = node_pb2.CreateNodeResponse(node=node_pb2.Node(id="there")).SerializeToString()
 
         reply = await zone.stub.CreateNode(node_pb2.CreateNodeRequest())
 
         assert reply.node.id == "there"
         [(controller, method, sent)] = zone.scripted.asked
-        assert (controller, method) == (
-            "global-control",
-            "/souverix.v1.NodeService/CreateNode",
-        )
+        assert (controller, method) == ("global-control", "/souverix.v1.NodeService/CreateNode")
         request = node_pb2.CreateNodeRequest.FromString(sent)
         assert request.domain == "edge-a1"
         assert request.node_id.startswith("n-")
 
 
 async def test_node_reports_its_conflicting_values(tmp_path: Path) -> None:
-    autonomy = authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
-    )
+    autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
     async with zone_served(tmp_path, autonomy) as (zone, root):
         await create(zone)
         root.submit(
-            lambda p: p.write(
-                "edge-a1",
-                "nodes/n1",
-                NODE_SPEC,
-                node_pb2.NodeSpec(region="south"),
-                principal="user:x",
-            )
+            lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(region="south"), principal="user:x")
         )
         await hand_over(root, zone)
 

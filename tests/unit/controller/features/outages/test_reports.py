@@ -37,10 +37,7 @@ class Fleet(Neighbours):
         await self.as_root(domain, "CreatePolicy", domain=domain, policy_id=policy, spec=spec)
 
     async def change(self, at: str, version: str) -> None:
-        node = {
-            "name": "nodes/n1",
-            "desired_state": {"components": {"app": {"target_version": version}}},
-        }
+        node = {"name": "nodes/n1", "desired_state": {"components": {"app": {"target_version": version}}}}
         await self.as_root(at, "UpdateNode", node=node, update_mask="desiredState")
 
     @contextlib.asynccontextmanager
@@ -102,10 +99,7 @@ async def test_each_outage_lists_the_decisions_that_affect_the_zone(fleet: Fleet
 
 async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
     await fleet.as_root(
-        ZONE,
-        "CreateNode",
-        node_id="n1",
-        desired_state={"components": {"app": {"target_version": "1"}}},
+        ZONE, "CreateNode", node_id="n1", desired_state={"components": {"app": {"target_version": "1"}}}
     )
     async with fleet.outage():
         await fleet.change(ZONE, "2")
@@ -114,10 +108,7 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         issued = (await fleet.as_root("region", "IssueCommand", **command)).command
         report = await fleet.report("region")
         assert decided(report) == {"^n1", f"^{issued.id}"}
-        assert (
-            "changes made at zone-a-control or on its side of the link may be missing"
-            in report.gaps[0]
-        )
+        assert "changes made at zone-a-control or on its side of the link may be missing" in report.gaps[0]
         assert report.consequences.unconfirmed_resources == ["nodes/n1"]
         assert report.consequences.backlog.version_updates == 1
     for at in ENDS:
@@ -156,9 +147,7 @@ async def test_restart_with_a_backward_clock_jump_does_not_split_an_outage(fleet
         assert await fleet.by_outage(at) == [{"first", "second"}]
 
 
-async def test_stopped_controller_learns_of_the_outage_from_its_peer(
-    fleet: Fleet,
-) -> None:
+async def test_stopped_controller_learns_of_the_outage_from_its_peer(fleet: Fleet) -> None:
     await fleet.wait(6)
     await fleet.cut()
     await fleet.tree["region"].stop()
@@ -205,9 +194,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
         assert "is between syncs" in report.gaps[0]
 
 
-async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitted(
-    fleet: Fleet,
-) -> None:
+async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitted(fleet: Fleet) -> None:
     spec = {"role": "ROLE_AUDITOR", "members": ["user:olga"]}
     await fleet.as_root(ZONE, "CreateRoleBinding", domain=ZONE, binding_id="olga", spec=spec)
     await fleet.as_root(ZONE, "CreateNode", node_id="n1")
@@ -220,13 +207,9 @@ async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitte
         assert decided(report) == {"^n1"}
         assert "inherited changes from global, region are not shown" in report.gaps[0]
         request.page_token = encode_token(query_digest(request), "1/99/x")
-        assert (
-            "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
-        )
+        assert "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
         request.name = "domains/region"
-        assert (
-            "PERMISSION_DENIED" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
-        )
+        assert "PERMISSION_DENIED" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
 
 
 async def test_pages_are_bound_to_their_outage_and_limits_are_reported(
@@ -285,6 +268,4 @@ async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fle
     for at in ENDS:
         report = await fleet.report(at)
         assert not decided(report)
-        assert "events that global-control wrote during the outage arrived after it" in "".join(
-            report.gaps
-        )
+        assert "events that global-control wrote during the outage arrived after it" in "".join(report.gaps)

@@ -88,14 +88,10 @@ async def test_streams_report_received_and_applied_positions_and_blockers(
             if run.stream.controller == zone.name:
                 await top.submit(lambda p, run=run: p.receive("region-a-control", run))  # type: ignore[misc]
 
-    reply = await top.api.list_streams(
-        controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller()
-    )
+    reply = await top.api.list_streams(controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller())
 
     [waiting] = [
-        s
-        for s in reply.streams
-        if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_CONTROL
+        s for s in reply.streams if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_CONTROL
     ]
     assert (waiting.received, waiting.applied) == (1, 0)
     assert waiting.pending_reason == "KEY_UNKNOWN"
@@ -154,9 +150,7 @@ async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
     assert parent.lag.backlog.ListFields()
 
 
-async def test_status_reports_leader_fencing_token_and_log_head(
-    federation: Federation, top: Controller
-) -> None:
+async def test_status_reports_leader_fencing_token_and_log_head(federation: Federation, top: Controller) -> None:
     agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]
     for agent in agents:
         await top.create_node(agent.node)
@@ -172,31 +166,23 @@ async def test_status_reports_leader_fencing_token_and_log_head(
     assert status.head_hash == head.hash.hex()
     assert status.connected_nodes == 3
     assert status.version
-    assert list(status.retained_history) == [
-        controller_pb2.RetainedHistory(reports_days=30, state_days=400)
-    ]
+    assert list(status.retained_history) == [controller_pb2.RetainedHistory(reports_days=30, state_days=400)]
     assert not status.HasField("sync")
     child = await federation.start_below(top, "region-a-control", "region-a")
     status = await child.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
     assert status.HasField("sync")
 
 
-async def test_sync_now_reports_each_step_and_finishes_in_sync(
-    federation: Federation, top: Controller
-) -> None:
+async def test_sync_now_reports_each_step_and_finishes_in_sync(federation: Federation, top: Controller) -> None:
     child = await federation.start_below(top, "region-a-control", "region-a")
     child.scripted.views = [view(phase=SyncPhase.HANDSHAKE, debt=None), view()]
-    steps = [
-        step async for step in child.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())
-    ]
+    steps = [step async for step in child.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())]
     assert [s.in_sync for s in steps] == [False, False, True]
     assert steps[0].parent.state == controller_pb2.PEER_STATE_HANDSHAKE
     assert steps[1].parent.state == controller_pb2.PEER_STATE_LIVE
 
 
-async def test_sync_now_is_rejected_at_the_root_and_with_an_invalid_timeout(
-    top: Controller,
-) -> None:
+async def test_sync_now_is_rejected_at_the_root_and_with_an_invalid_timeout(top: Controller) -> None:
     with pytest.raises(WrongState, match="no parent"):
         await anext(aiter(top.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())))
     request = controller_pb2.SyncNowRequest(timeout=duration_pb2.Duration(seconds=-1))

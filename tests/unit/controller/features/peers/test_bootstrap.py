@@ -62,10 +62,7 @@ async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -
     config = replace(load_config(federation.config_path("global")), access=AccessSection(mode))
     for leaderships in (1, 2):
         async with run_replica(config) as replica:
-            place, expected = (
-                SimpleNamespace(replica=replica),
-                0 if mode == "enforce" else leaderships,
-            )
+            place, expected = (SimpleNamespace(replica=replica), 0 if mode == "enforce" else leaderships)
             authorities = partial(records, place, "certificate_authority.published")
             await until(authorities, "the CA")
             told_often = partial(is_told, place, "access.not_enforced", expected)
@@ -81,10 +78,7 @@ async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -
         known = federation.certificates.authority_file("global").read_bytes()
         assert ca.details["fingerprints"] == fingerprint(parse_pem(known)[0])
         for record in told:
-            assert (record.principal, record.resource) == (
-                "controller:global-control",
-                "domains/global",
-            )
+            assert (record.principal, record.resource) == ("controller:global-control", "domains/global")
             assert record.source == "configuration"
             assert record.outcome == audit_pb2.AUDIT_OUTCOME_OBSERVED
             assert "RBAC is disabled" in record.message

@@ -43,9 +43,7 @@ async def test_export_is_audited_before_any_data_is_sent(tmp_path: Path) -> None
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         tls = zone.federation.client_tls(DOMAIN)
         async with open_channel(zone.federation.address(DOMAIN), (), tls) as channel:
-            call = Stub(channel).ExportBundle(
-                controller_pb2.ExportBundleRequest(for_auditors=True), timeout=DEADLINE_S
-            )
+            call = Stub(channel).ExportBundle(controller_pb2.ExportBundleRequest(for_auditors=True), timeout=DEADLINE_S)
             while not (await call.read()).HasField("volume"):
                 pass
             assert zone.audited("souverix.v1.ControllerService/ExportBundle")
@@ -81,10 +79,7 @@ async def written_for(root: Controller, zone: Controller) -> bytes:
 def brought(stub: Any, data: bytes) -> Any:
     """The call that brings a file."""
     size = 1024 * 1024
-    requests = [
-        controller_pb2.ImportBundleRequest(data=data[at : at + size])
-        for at in range(0, len(data), size)
-    ]
+    requests = [controller_pb2.ImportBundleRequest(data=data[at : at + size]) for at in range(0, len(data), size)]
     return stub.ImportBundle(iter(requests), timeout=DEADLINE_S)
 
 
@@ -97,15 +92,11 @@ def received(zone: Controller) -> int:
     )
 
 
-async def test_interrupted_import_is_audited_and_resumes(
-    tmp_path: Path,
-) -> None:
+async def test_interrupted_import_is_audited_and_resumes(tmp_path: Path) -> None:
     log = GatedLog(tmp_path / "zone.sqlite")
     async with federation_in(tmp_path) as federation:
         root = await federation.start_root()
-        zone = await federation.start_below(
-            root, "edge-a1-control", "edge-a1", open_log=lambda: log
-        )
+        zone = await federation.start_below(root, "edge-a1-control", "edge-a1", open_log=lambda: log)
         data, held_before = await written_for(root, zone), received(zone)
         log.gate.clear()
         call = brought(zone.stub, data)
@@ -113,9 +104,7 @@ async def test_interrupted_import_is_audited_and_resumes(
             if reply.progress.phase == controller_pb2.IMPORT_PHASE_APPLYING:
                 break
         await log.waiting.wait()
-        [under_way] = [
-            task for task in asyncio.all_tasks() if "Importer.run" in repr(task.get_coro())
-        ]
+        [under_way] = [task for task in asyncio.all_tasks() if "Importer.run" in repr(task.get_coro())]
         call.cancel()
         await until(under_way.cancelling, "word of it at the server")
         log.gate.set()

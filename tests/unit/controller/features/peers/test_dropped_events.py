@@ -9,10 +9,7 @@ from pathlib import Path
 import pytest
 
 from controller.errors.exceptions import JournalError
-from controller.features.attention.checks.controllers import (
-    DROPPED_EVENTS_ITEM_TTL_MS,
-    EVENTS_DROPPED,
-)
+from controller.features.attention.checks.controllers import DROPPED_EVENTS_ITEM_TTL_MS, EVENTS_DROPPED
 from controller.features.attention.conditions import Condition
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
@@ -34,15 +31,9 @@ STREAM = StreamId(ZONE, Origin("zone", "1"), Lane.CONTROL)
 
 
 def items(at: Controller, later_ms: int = 0) -> list[Condition]:
-    sources = SourceEvaluator(
-        at.state, lambda *_: [], AttentionLimits(), at.domain, count_nodes=lambda _: 0
-    )
+    sources = SourceEvaluator(at.state, lambda *_: [], AttentionLimits(), at.domain, count_nodes=lambda _: 0)
     sources.start_slice(time.time_ns() // 1_000_000 + later_ms)
-    return [
-        each
-        for source in sources.iter_resource_sources()
-        for each in sources.evaluate(source)[1].conditions
-    ]
+    return [each for source in sources.iter_resource_sources() for each in sources.evaluate(source)[1].conditions]
 
 
 async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> None:
@@ -52,9 +43,7 @@ async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> No
         await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
         await top.receive_from(zone)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
-            await top.submit(
-                lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer")
-            )
+            await top.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer"))
         await top.stop()
         await top.start(top.state.validity.invalidations_to_preload())
 

@@ -22,13 +22,7 @@ from federation.events.names import format_event_name
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, event_log_pb2, node_pb2, options_pb2
-from tests.unit.controller.blocked_runs import (
-    DISCARD,
-    ZONE_STREAM,
-    blocked_run,
-    decide,
-    root,
-)
+from tests.unit.controller.blocked_runs import DISCARD, ZONE_STREAM, blocked_run, decide, root
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, THEIRS, neighbours
 
@@ -43,9 +37,7 @@ def find_credential_fields(message: Any, visited: set[object]) -> Iterator[str]:
     for field in message.fields:
         is_suspect = re.search("secret|token|key|password|certificate|cipher|pem$", field.name)
         if field.type == FieldDescriptor.TYPE_BYTES or (
-            field.type == FieldDescriptor.TYPE_STRING
-            and is_suspect
-            and not message.GetOptions().map_entry
+            field.type == FieldDescriptor.TYPE_STRING and is_suspect and not message.GetOptions().map_entry
         ):
             yield field.full_name
         if field.message_type is not None and field.message_type not in visited:
@@ -56,9 +48,7 @@ def test_schema_of_an_event_has_no_field_for_a_credential() -> None:
     assert not list(find_credential_fields(event_log_pb2.LogEvent.DESCRIPTOR, set()))
 
 
-@pytest.mark.parametrize(
-    "aspect", ["join_token", "wrapped_secret_key", "agent_key", "key_grant", "supply_policy"]
-)
+@pytest.mark.parametrize("aspect", ["join_token", "wrapped_secret_key", "agent_key", "key_grant", "supply_policy"])
 def test_schema_check_would_reject_a_type_with_credentials(aspect: str) -> None:
     assert list(find_credential_fields(ASPECTS[aspect].message.DESCRIPTOR, set()))
 
@@ -75,14 +65,7 @@ async def test_only_declared_types_have_a_value(root: Controller) -> None:
     for aspect in DECLARED:
         stored = event_pb2.Event(subject="nodes/n1", stamp=2**64 - 1)
         getattr(stored, aspect).SetInParent()
-        entry = scan.LogEntry(
-            0,
-            0,
-            stream._replace(lane=aspect.lane),
-            1,
-            stored.SerializeToString(),
-            is_truncated=True,
-        )
+        entry = scan.LogEntry(0, 0, stream._replace(lane=aspect.lane), 1, stored.SerializeToString(), is_truncated=True)
         event = build_log_event(root.replica, as_caller(), entry, decode_entry(root.state, entry))
         is_declared = aspect in VALUE.fields_by_name
         assert event.value.WhichOneof("value") == (aspect if is_declared else None)
@@ -127,9 +110,7 @@ def get_spec_sequences(pages: list[Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("page_size", [1, 7, 1000])
-async def test_pages_cover_commits_of_any_size_exactly_once(
-    root: Controller, page_size: int
-) -> None:
+async def test_pages_cover_commits_of_any_size_exactly_once(root: Controller, page_size: int) -> None:
     for size_bytes in (1, 1, 100_000, 1, 1, 1, 10_000, 100_000) * 4:
         await commit_specs(root, 6, size_bytes)
 
@@ -192,9 +173,7 @@ async def test_scan_repeats_a_commit_whose_layout_has_changed(root: Controller) 
     assert [entry.sequence for entry in entries] == [1, 2, 3]
 
 
-async def test_unapplied_and_discarded_events_are_marked(
-    root: Controller, blocked_run: event_pb2.Run
-) -> None:
+async def test_unapplied_and_discarded_events_are_marked(root: Controller, blocked_run: event_pb2.Run) -> None:
     request = controller_pb2.GetLogEventRequest(name=format_event_name(ZONE_STREAM, 1))
     list_batches = controller_pb2.ListUnappliedBatchesRequest()
     (batch,) = (await root.api.list_unapplied_batches(list_batches, as_caller())).batches

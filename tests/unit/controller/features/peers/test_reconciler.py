@@ -56,9 +56,7 @@ async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_succes
         await write_policy(zone, f"late-{number}", later_ms=100)
     await top.receive_from(zone)
     # Each run is a commit here, and what is untold may be told between any two.
-    await until(
-        lambda: sum(r.suppressed_count for r in top.audited("superseded.write")) == 3, "all"
-    )
+    await until(lambda: sum(r.suppressed_count for r in top.audited("superseded.write")) == 3, "all")
     await zone.receive_from(top)
     records = zone.audited("superseded.write")
     assert sum(record.suppressed_count for record in records) == 3
@@ -69,9 +67,7 @@ async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_succes
         assert record.resource == "domains/edge-zone-a1"
 
 
-async def test_pending_audit_entries_are_written_once_after_a_restart(
-    top: Controller, zone: Controller
-) -> None:
+async def test_pending_audit_entries_are_written_once_after_a_restart(top: Controller, zone: Controller) -> None:
     await take_over(top)
     await write_policy(zone, "late", later_ms=100)
     await top.receive_from(zone)
@@ -85,9 +81,7 @@ async def test_pending_audit_entries_are_written_once_after_a_restart(
     assert sum(r.suppressed_count for r in top.audited("superseded.write")) == 1
 
 
-async def test_a_quarantined_run_is_audited_with_its_reason(
-    top: Controller, zone: Controller
-) -> None:
+async def test_a_quarantined_run_is_audited_with_its_reason(top: Controller, zone: Controller) -> None:
     await write_policy(zone, "true")
     offset = zone.state.next_offset - 1
     [commit] = await zone.replica.read_commits(offset, 1)
@@ -119,9 +113,7 @@ async def test_a_conflict_found_after_a_restart_is_still_recorded(
     assert not top.state.conflicts.unrecorded
 
 
-async def test_master_stops_recording_conflicts_during_a_transfer(
-    top: Controller, zone: Controller
-) -> None:
+async def test_master_stops_recording_conflicts_during_a_transfer(top: Controller, zone: Controller) -> None:
     request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=top.name)
     # The zone receives run by run, so the transfer must be there before the conflict is.
     await top.api.transfer_authority(request, as_caller())

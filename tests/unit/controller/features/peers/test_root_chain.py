@@ -29,16 +29,12 @@ def lengthened(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain
     return [*roots.successions, sign_succession(roots.successions, roots.genesis_hash, old, new)]
 
 
-async def state(
-    at: Controller, chain: Chain, **fields: object
-) -> signing_key_pb2.PublishRootChainResponse:
+async def state(at: Controller, chain: Chain, **fields: object) -> signing_key_pb2.PublishRootChainResponse:
     request = signing_key_pb2.PublishRootChainRequest(
         chain=signing_key_pb2.RootChain(successions=chain),
         **fields,  # type: ignore[arg-type]
     )
-    reply: signing_key_pb2.PublishRootChainResponse = await at.api.publish_root_chain(
-        request, as_caller()
-    )
+    reply: signing_key_pb2.PublishRootChainResponse = await at.api.publish_root_chain(request, as_caller())
     return reply
 
 
@@ -118,9 +114,7 @@ async def test_invalid_or_forked_chain_is_rejected(federation: Federation) -> No
     assert (await shown(top)).current_public_key == new.public_key
 
 
-async def test_child_cannot_publish_successions_but_receives_them(
-    federation: Federation,
-) -> None:
+async def test_child_cannot_publish_successions_but_receives_them(federation: Federation) -> None:
     top = await federation.start_root()
     zone = await federation.start_below(top, "zone-control", "zone")
     new = Ed25519Signer.generate()

@@ -9,13 +9,7 @@ import pytest
 
 from controller.auth.caller import Caller
 from controller.pki.signing import Ed25519Signer
-from federation.errors import (
-    AuthorityError,
-    DomainOutOfScope,
-    InvalidWrite,
-    NotFound,
-    WrongState,
-)
+from federation.errors import AuthorityError, DomainOutOfScope, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
@@ -59,9 +53,7 @@ def sealing(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
     return signing_key_pb2.RevokeControllerRequest(**fields)  # type: ignore[arg-type]
 
 
-async def test_seal_covers_all_applied_events(
-    tree: Tree,
-) -> None:
+async def test_seal_covers_all_applied_events(tree: Tree) -> None:
     body = node_pb2.NodeSpec(display_name="x")
     for number in range(3):
         await tree.zone.submit(
@@ -75,11 +67,7 @@ async def test_seal_covers_all_applied_events(
     sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
     [end] = sealed.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
-    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (
-        get_generation_end("1"),
-        1,
-        0,
-    )
+    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (get_generation_end("1"), 1, 0)
     state = tree.region.state
     assert not state.validity.needs_rebuild
     [audited] = tree.region.audited("souverix.v1.SigningKeyService/RevokeController")
@@ -120,9 +108,7 @@ async def test_zone_cannot_forward_a_seal_or_grant_to_its_parent(tree: Tree) -> 
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
     for name, request in (("RevokeController", sealing()), ("GrantSigningKey", grant)):
         with pytest.raises(DomainOutOfScope):
-            await tree.region.host.local_calls.execute(
-                f"{method}/{name}", request.SerializeToString(), forged
-            )
+            await tree.region.host.local_calls.execute(f"{method}/{name}", request.SerializeToString(), forged)
     assert tree.region.audited(f"{method[1:]}/RevokeController")
 
 
@@ -134,9 +120,7 @@ async def test_small_order_key_is_not_granted(tree: Tree) -> None:
 
 async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
     fresh = Ed25519Signer.generate()
-    request = signing_key_pb2.GrantSigningKeyRequest(
-        controller=ZONE_CONTROL, public_key=fresh.public_key
-    )
+    request = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=fresh.public_key)
     reply = await tree.region.api.grant_signing_key(request, as_caller())
     assert reply.key_id == fresh.key_id
     assert tree.region.state.keys.has_key(ZONE_CONTROL, fresh.key_id)
@@ -217,9 +201,7 @@ async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
         ("unapplied/global/x/1/state/1/00", WrongState),
     ],
 )
-async def test_decision_on_an_unknown_run_is_rejected(
-    tree: Tree, name: str, error: type[Exception]
-) -> None:
+async def test_decision_on_an_unknown_run_is_rejected(tree: Tree, name: str, error: type[Exception]) -> None:
     request = controller_pb2.DecideUnappliedBatchRequest(
         name=name, decision=controller_pb2.BATCH_DECISION_DISCARD, reason="x"
     )

@@ -106,17 +106,13 @@ async def test_concurrent_updates_of_different_fields_are_all_preserved(root: Co
     ]
     await asyncio.gather(
         *(
-            root.stub.UpdatePolicy(
-                policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=NAME, spec=spec))
-            )
+            root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=NAME, spec=spec)))
             for spec in specs
         )
     )
 
     got = (await root.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=NAME))).policy
-    assert got.spec == policy_pb2.PolicySpec(
-        version="v1", display_name="Title", components=app("2"), tags=["lab"]
-    )
+    assert got.spec == policy_pb2.PolicySpec(version="v1", display_name="Title", components=app("2"), tags=["lab"])
 
 
 async def test_retried_request_returns_the_original_result(root: Controller) -> None:
@@ -171,9 +167,7 @@ async def test_policies_are_listed_by_name_in_pages(root: Controller) -> None:
     assert second.next_page_token == ""
 
 
-async def test_pagination_is_complete_when_one_domain_id_is_a_prefix_of_another(
-    root: Controller,
-) -> None:
+async def test_pagination_is_complete_when_one_domain_id_is_a_prefix_of_another(root: Controller) -> None:
     names = []
     for domain in ("a", "a-b"):
         creation = domain_pb2.CreateDomainRequest(domain_id=domain)
@@ -203,9 +197,7 @@ async def test_list_reports_ancestor_domains_that_have_policies(root: Controller
 
 
 async def test_a_repeated_creation_succeeds_after_the_policy_was_deleted(root: Controller) -> None:
-    request = policy_pb2.CreatePolicyRequest(
-        domain="global", policy_id="p1", spec={}, request_id="r-1"
-    )
+    request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec={}, request_id="r-1")
     await root.stub.CreatePolicy(request)
     await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME))
 
@@ -227,9 +219,7 @@ async def test_watch_sends_state_changes_and_deletions_and_resumes(root: Control
     changed = await read(stream)
     stream.cancel()
     await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name="domains/global/policies/a"))
-    again = root.stub.WatchPolicies(
-        policy_pb2.WatchPoliciesRequest(domain="global", resume_token=changed.resume_token)
-    )
+    again = root.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="global", resume_token=changed.resume_token))
     steps = [await read(again) for _ in range(3)]
     again.cancel()
 
@@ -263,26 +253,16 @@ async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> N
 async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path) -> None:
     async with zone_served(tmp_path, full_autonomy()) as (zone, root):
         created = await zone.stub.CreatePolicy(
-            policy_pb2.CreatePolicyRequest(
-                domain="edge-a1", policy_id="p1", spec=policy_pb2.PolicySpec(version="zone")
-            )
+            policy_pb2.CreatePolicyRequest(domain="edge-a1", policy_id="p1", spec=policy_pb2.PolicySpec(version="zone"))
         )
         root.submit(
             lambda p: p.write(
-                "edge-a1",
-                "policies/p1",
-                POLICY,
-                policy_pb2.PolicySpec(version="above"),
-                principal="user:x",
+                "edge-a1", "policies/p1", POLICY, policy_pb2.PolicySpec(version="above"), principal="user:x"
             )
         )
         await hand_over(root, zone)
 
-        policy = (
-            await zone.stub.GetPolicy(
-                policy_pb2.GetPolicyRequest(name="domains/edge-a1/policies/p1")
-            )
-        ).policy
+        policy = (await zone.stub.GetPolicy(policy_pb2.GetPolicyRequest(name="domains/edge-a1/policies/p1"))).policy
 
         assert list(policy.conflicted_aspects) == ["policy"]
         assert policy.etag != created.policy.etag
@@ -304,9 +284,7 @@ async def test_policy_warnings_consider_the_nodes_that_it_applies_to(root: Contr
 
     await advised(advice_pb2.ADVICE_WAIT)
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
-    await root.write(
-        Key("global", "nodes/n1", LINK_STATE), LINK_STATE.message(mode="CONNECTIVITY_MODE_LIVE")
-    )
+    await root.write(Key("global", "nodes/n1", LINK_STATE), LINK_STATE.message(mode="CONNECTIVITY_MODE_LIVE"))
     for version, health, expected in (
         ("1.9", node_pb2.RUNTIME_HEALTH_OK, advice_pb2.ADVICE_WAIT),
         ("2.0", node_pb2.RUNTIME_HEALTH_OK, advice_pb2.ADVICE_SAFE),

@@ -36,14 +36,7 @@ from federation.events.aspects import (
     SUPPLY_POLICY,
 )
 from federation.events.identifiers import Aspect, Key
-from souverix.v1 import (
-    artifact_pb2,
-    command_pb2,
-    domain_pb2,
-    job_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.two_people import write
@@ -74,15 +67,9 @@ Way = Callable[[CutOffZone, Caller], Awaitable[object]]
 async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
     """The root enforces "pin" on n1, and has the policy "core" for other nodes."""
     async with cut_off_zone(tmp_path) as zone:
-        pin = policy_pb2.PolicySpec(
-            enforced=True,
-            tags=["pci"],
-            components=app("pinned", {"mode": "strict"}),
-        )
+        pin = policy_pb2.PolicySpec(enforced=True, tags=["pci"], components=app("pinned", {"mode": "strict"}))
         await zone.declare(Key(ROOT, "policies/pin", POLICY), pin)
-        core = policy_pb2.PolicySpec(
-            tags=["core"], components=app(configuration={"token": "of-the-root"})
-        )
+        core = policy_pb2.PolicySpec(tags=["core"], components=app(configuration={"token": "of-the-root"}))
         await zone.declare(Key(ROOT, "policies/core", POLICY), core)
         await create(zone, FLEET_ADMIN, "n1", spec=PINNED)
         yield zone
@@ -97,9 +84,7 @@ def update_of(path: str, node: str = NODE, **fields: Any) -> node_pb2.UpdateNode
     return node_pb2.UpdateNodeRequest(node={"name": node, **fields}, update_mask={"paths": [path]})
 
 
-async def update(
-    zone: CutOffZone, caller: Caller, path: str, node: str = NODE, **fields: Any
-) -> Any:
+async def update(zone: CutOffZone, caller: Caller, path: str, node: str = NODE, **fields: Any) -> Any:
     return await NodeWrites(zone.here.replica).update_node(update_of(path, node, **fields), caller)
 
 
@@ -125,17 +110,13 @@ async def require_approval(zone: CutOffZone) -> None:
 
 
 async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
-    request = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["n1"]}, action={"apply_config": apply}
-    )
+    request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"apply_config": apply})
     return await CommandService(zone.here.replica).issue_command(request, caller)
 
 
 async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
     request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
-    return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(
-        request, caller
-    )
+    return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(request, caller)
 
 
 async def configure(zone: CutOffZone, caller: Caller, document: dict[str, Any]) -> Any:
@@ -144,9 +125,7 @@ async def configure(zone: CutOffZone, caller: Caller, document: dict[str, Any]) 
 
 async def job(zone: CutOffZone, caller: Caller, **components: Any) -> Any:
     spec = {"action": {"apply_config": {"components": components}}}
-    return await zone.here.api.create_job(
-        job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller
-    )
+    return await zone.here.api.create_job(job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller)
 
 
 WAYS_OUT: dict[str, Way] = {
@@ -158,9 +137,7 @@ WAYS_OUT: dict[str, Way] = {
 
 
 @pytest.mark.parametrize("way", WAYS_OUT)
-async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
-    zone: CutOffZone, way: str
-) -> None:
+async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(zone: CutOffZone, way: str) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await WAYS_OUT[way](zone, ADMIN)
     await WAYS_OUT[way](zone, FLEET_ADMIN if way == "job" else ROOT_OPERATOR)
@@ -208,27 +185,21 @@ async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: C
         await update(zone, ADMIN, "spec.tags", "nodes/n2", spec={})
 
 
-async def test_unapproved_policy_with_the_same_id_does_not_replace_an_enforced_policy(
-    zone: CutOffZone,
-) -> None:
+async def test_unapproved_policy_with_the_same_id_does_not_replace_an_enforced_policy(zone: CutOffZone) -> None:
     await policy(zone, ADMIN, "pin", components=app("mine"), strategy={"needs_approval": True})
     await update(zone, ADMIN, "desired_state.policy", desired_state={"policy": "pin"})
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, ADMIN, "spec.tags", spec={})
 
 
-async def test_a_node_cannot_leave_the_stable_revision_of_an_enforced_policy(
-    zone: CutOffZone,
-) -> None:
+async def test_a_node_cannot_leave_the_stable_revision_of_an_enforced_policy(zone: CutOffZone) -> None:
     widened = policy_pb2.PolicySpec(enforced=True, components=app("pinned"), strategy={})
     await zone.declare(Key(ROOT, "policies/pin", POLICY), widened)
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, ADMIN, "spec.tags", spec={})
 
 
-async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_rollout(
-    zone: CutOffZone,
-) -> None:
+async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_rollout(zone: CutOffZone) -> None:
     staged = policy_pb2.PolicySpec(enforced=True, tags=["pci"], components=app("next"), strategy={})
     await zone.declare(Key(ROOT, "policies/pin", POLICY), staged)
     with pytest.raises(AccessDenied, match=LEAVING):
@@ -239,14 +210,10 @@ async def test_local_declaration_cannot_override_an_enforced_policy(zone: CutOff
     await policy(zone, ADMIN, "local", components=app("mine"), enforced=True, priority=9)
     await update(zone, ADMIN, "desired_state", desired_state={"components": app("mine")})
     await update(zone, ADMIN, "spec.component_type", spec={"component_type": "other"})
-    assert effective_state(zone.here.state, ZONE, NODE).desired.components == app(
-        "pinned", {"mode": "strict"}
-    )
+    assert effective_state(zone.here.state, ZONE, NODE).desired.components == app("pinned", {"mode": "strict"})
 
 
-async def test_merged_enforced_policy_enforces_only_its_own_keys(
-    zone: CutOffZone,
-) -> None:
+async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: CutOffZone) -> None:
     for name, priority, document in (
         ("pin", 0, {"tls": {"on": True}, "debug": None}),
         ("other-keys", 1, {"site": 1}),
@@ -261,16 +228,10 @@ async def test_merged_enforced_policy_enforces_only_its_own_keys(
         )
         await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
     for mode, tls in (("CONFIGURATION_MODE_MERGE", None), ("CONFIGURATION_MODE_REPLACE", "off")):
-        state = {
-            "components": app(configuration={"tls": tls, "debug": 1, "own": 1}),
-            "configuration_mode": mode,
-        }
+        state = {"components": app(configuration={"tls": tls, "debug": 1, "own": 1}), "configuration_mode": mode}
         await update(zone, ADMIN, "desired_state", desired_state=state)
         desired = effective_state(zone.here.state, ZONE, NODE).desired
-        assert MessageToDict(desired.components["app"].configuration) == {
-            "tls": {"on": True},
-            "own": 1,
-        }
+        assert MessageToDict(desired.components["app"].configuration) == {"tls": {"on": True}, "own": 1}
     await configure(zone, OPERATOR, {"tls": {"on": True, "port": 1}})
     await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys"]})
     for way in (
@@ -289,9 +250,7 @@ async def test_higher_priority_enforced_policy_cannot_bypass_enforcement(zone: C
         await update(zone, READER, "spec.tags", spec={"tags": ["pci", "lab"]})
 
 
-async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there(
-    zone: CutOffZone,
-) -> None:
+async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there(zone: CutOffZone) -> None:
     for domain, parent in (("hall", ZONE), ("rack", "hall"), ("yard", ZONE)):
         await subdomain(zone, domain, parent)
     await move(zone, OPERATOR, "rack")
@@ -299,10 +258,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
     for key, body in (
         (Key("rack", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
         (Key("yard", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
-        (
-            Key("hall", "policies/pin", POLICY),
-            policy_pb2.PolicySpec(enforced=True, constraints={}),
-        ),
+        (Key("hall", "policies/pin", POLICY), policy_pb2.PolicySpec(enforced=True, constraints={})),
     ):
         await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
         await write(zone.here, key, body)
@@ -311,9 +267,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
     await move(zone, OPERATOR, "yard")
 
 
-async def test_subdomain_admission_policy_cannot_be_used_to_avoid_the_enforced_version(
-    zone: CutOffZone,
-) -> None:
+async def test_subdomain_admission_policy_cannot_be_used_to_avoid_the_enforced_version(zone: CutOffZone) -> None:
     await subdomain(zone, "hall")
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await zone.here.write(Key("hall", "domains/hall", SUPPLY_POLICY), closed)
@@ -336,41 +290,29 @@ async def test_hidden_policy_cannot_be_read_through_a_node(zone: CutOffZone, way
 
 
 async def test_hidden_stable_revision_cannot_be_read_through_its_selector(zone: CutOffZone) -> None:
-    await zone.declare(
-        Key(ROOT, "policies/core", POLICY), policy_pb2.PolicySpec(tags=["new"], strategy={})
-    )
+    await zone.declare(Key(ROOT, "policies/core", POLICY), policy_pb2.PolicySpec(tags=["new"], strategy={}))
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, ADMIN, "n2", spec={"tags": ["core"]})
 
 
-async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(
-    zone: CutOffZone,
-) -> None:
+async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(zone: CutOffZone) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
     with pytest.raises(AccessDenied, match=READING):
-        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(
-            deletion, ADMIN
-        )
+        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
 
 
-async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
-    zone: CutOffZone,
-) -> None:
+async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(zone: CutOffZone) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await require_approval(zone)
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
-    await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(
-        deletion, ADMIN
-    )
+    await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 
 
-async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(
-    zone: CutOffZone,
-) -> None:
+async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(zone: CutOffZone) -> None:
     everywhere = policy_pb2.PolicySpec(enforced=True, constraints={"min_battery_pct": 10})
     await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
@@ -392,10 +334,7 @@ class Artifacts(ResourceMethods[artifact_pb2.Artifact]):
 
 def content(digit: str, component: str = "app") -> artifact_pb2.ArtifactSpec:
     return artifact_pb2.ArtifactSpec(
-        kind="ARTIFACT_KIND_PACKAGE",
-        component=component,
-        version="pinned",
-        digest=f"sha256:{digit * 64}",
+        kind="ARTIFACT_KIND_PACKAGE", component=component, version="pinned", digest=f"sha256:{digit * 64}"
     )
 
 
@@ -405,9 +344,7 @@ async def offer(zone: CutOffZone, caller: Caller, name: str, spec: Any) -> None:
 
 
 async def gate(zone: CutOffZone, caller: Caller, **spec: Any) -> None:
-    request = artifact_pb2.UpdateSupplyPolicyRequest(
-        policy={"name": f"domains/{ZONE}/supply-policy", "spec": spec}
-    )
+    request = artifact_pb2.UpdateSupplyPolicyRequest(policy={"name": f"domains/{ZONE}/supply-policy", "spec": spec})
     await SupplyPolicyMethods(zone.here.replica).update(request, caller)
 
 

@@ -18,14 +18,7 @@ from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import policy_pb2
 from tests.components import app
-from tests.unit.controller.features.rollouts.two_people import (
-    ADMIN,
-    ALICE,
-    OLGA,
-    add_node,
-    serving_people,
-    write,
-)
+from tests.unit.controller.features.rollouts.two_people import ADMIN, ALICE, OLGA, add_node, serving_people, write
 from tests.unit.controller.harness import Controller
 
 NAME = "domains/zone/policies/p"
@@ -42,12 +35,7 @@ NODES: dict[str, dict[str, Any]] = {
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_people(tmp_path) as served:
-        await create(
-            served,
-            "domains/region/policies/q",
-            tags=["core"],
-            components=app(configuration={"c": 1}),
-        )
+        await create(served, "domains/region/policies/q", tags=["core"], components=app(configuration={"c": 1}))
         for node, fields in NODES.items():
             await add_node(served, node, **fields)
         yield served
@@ -60,9 +48,7 @@ async def create(served: Controller, name: str, **spec: Any) -> None:
 
 
 async def preview(served: Controller, name: str = NAME, by: Any = ALICE, **fields: Any) -> Any:
-    return await served.stub.PreviewPolicy(
-        policy_pb2.PreviewPolicyRequest(name=name, **fields), **by
-    )
+    return await served.stub.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=name, **fields), **by)
 
 
 async def assert_denied(served: Controller, name: str, by: Any, **fields: Any) -> None:
@@ -82,8 +68,7 @@ async def test_preview_matches_the_changes_of_the_write(served: Controller) -> N
         name = chance.choice(names)
         spec: Any = {
             "components": app(
-                chance.choice(["", "1", "3"]),
-                {key: chance.randrange(2) for key in chance.sample("abc", 2)},
+                chance.choice(["", "1", "3"]), {key: chance.randrange(2) for key in chance.sample("abc", 2)}
             ),
             "configuration_mode": chance.randrange(3),
             "priority": chance.randrange(2),
@@ -99,8 +84,7 @@ async def test_preview_matches_the_changes_of_the_write(served: Controller) -> N
             del specs[name]
         elif name in specs:
             update = policy_pb2.UpdatePolicyRequest(
-                policy={"name": name, "spec": spec},
-                update_mask={"paths": ["spec"]},
+                policy={"name": name, "spec": spec}, update_mask={"paths": ["spec"]}
             )
             await served.stub.UpdatePolicy(update, **ADMIN)
         else:
@@ -126,30 +110,18 @@ async def test_preview_reports_declarations_that_override_the_policy(served: Con
     }
 
 
-async def test_preview_hides_secrets_and_policies_that_the_caller_cannot_read(
-    served: Controller,
-) -> None:
+async def test_preview_hides_secrets_and_policies_that_the_caller_cannot_read(served: Controller) -> None:
     await create(served, NAME, tags=["lab"])
-    secret = policy_pb2.PolicySpec(
-        tags=["lab"], components=app(configuration={"key": f"{PREFIX}abc"})
-    )
+    secret = policy_pb2.PolicySpec(tags=["lab"], components=app(configuration={"key": f"{PREFIX}abc"}))
     await write(served, Key("zone", "policies/p", POLICY), secret)
     assert [each.old_value for each in (await preview(served)).effects] == ['"(hidden)"']
     await create(served, "domains/zone/policies/q", components=app("1"))
     await assert_denied(served, "domains/zone/policies/q", ALICE)
-    await assert_denied(
-        served,
-        NAME,
-        ALICE,
-        spec={"enforced": True},
-        preceding=[{"name": "domains/zone/policies/q"}],
-    )
+    await assert_denied(served, NAME, ALICE, spec={"enforced": True}, preceding=[{"name": "domains/zone/policies/q"}])
     await assert_denied(served, NAME, ALICE, preceding=[{"name": "domains/region/policies/q"}])
 
 
-async def test_only_a_user_who_may_edit_sees_the_inherited_values_that_an_edit_uncovers(
-    served: Controller,
-) -> None:
+async def test_only_a_user_who_may_edit_sees_the_inherited_values_that_an_edit_uncovers(served: Controller) -> None:
     await create(served, "domains/global/policies/base", components=app("1", {"a": "upstream"}))
     await create(served, NAME, components=app(configuration={"a": "local"}))
 

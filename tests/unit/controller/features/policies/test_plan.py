@@ -29,9 +29,7 @@ DOWNGRADE = "app will be downgraded from 3.0 to 2.0"
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """A controller whose policy `p` declares version 1.0. Only version 2.0 has an artifact."""
     async with root_served(tmp_path) as served:
-        request = policy_pb2.CreatePolicyRequest(
-            domain=ROOT, policy_id="p", spec={"components": app("1.0")}
-        )
+        request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p", spec={"components": app("1.0")})
         await served.stub.CreatePolicy(request)
         await publish(served, "2.0")
         yield served
@@ -57,9 +55,7 @@ async def add(controller: Controller, node: str, version: str = "1.0", **fields:
     await add_nodes(controller, node)
     await submit(
         controller,
-        lambda proposal: proposal.write(
-            ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}"
-        ),
+        lambda proposal: proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}"),
     )
 
 
@@ -82,9 +78,7 @@ async def test_waves_count_only_the_nodes_that_would_change(controller: Controll
     await add_nodes(controller, "n1", "n2", "n3", "n4")
     await add_nodes(controller, "away", is_live=False)
     await add(controller, "ahead", "2.0")
-    reply = await preview(
-        controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10}
-    )
+    reply = await preview(controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10})
     assert (waves_in(reply), reply.blockers) == ([(1, 0), (3, 1)], [])
     assert [(each.name, each.ready, each.deferred) for each in reply.plan.domains] == [(ROOT, 4, 1)]
     assert reply.plan.estimated_duration.seconds == 3 * (600 + 10)
@@ -143,17 +137,13 @@ async def test_ambiguous_version_order_is_not_called_a_downgrade(controller: Con
     assert "downgraded" not in text
 
 
-async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(
-    controller: Controller,
-) -> None:
+async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(controller: Controller) -> None:
     _, info, _ = await refusal(publish(controller, "3.0", " "))
     assert info.metadata["field"] == "spec.irreversible_reason"
     await publish(controller, "3.0", "it migrates")
     await add(controller, "n1")
     await add(controller, "migrated", "3.0")
-    assert await warnings(controller, app("3.0")) == {
-        "node n1: cannot roll back from app 3.0: it migrates"
-    }
+    assert await warnings(controller, app("3.0")) == {"node n1: cannot roll back from app 3.0: it migrates"}
     reply = await preview(controller)
     (warning,) = reply.warnings
     assert warning.startswith("node migrated: app will not be updated")
@@ -206,9 +196,7 @@ async def test_component_is_a_blocker_only_if_no_node_has_it(controller: Control
 async def test_status_warns_of_a_component_only_if_no_node_has_it(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     spec = {"components": {"modem": {"target_version": "1.1"}}, "strategy": {}}
-    await controller.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="modem", spec=spec)
-    )
+    await controller.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="modem", spec=spec))
     request = rollout_pb2.ExplainRolloutRequest(name=f"domains/{ROOT}/policies/modem")
     (warning,) = (await controller.stub.ExplainRollout(request)).warnings
     assert "component modem" in warning

@@ -41,33 +41,23 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
 
 async def preview(zone: CutOffZone, caller: Caller, **changes: Any) -> Any:
     request = policy_pb2.PreviewNodeRequest(name=NODE, **changes)
-    reply = await PolicyMethods(
-        zone.here.replica, AsyncMock(return_value=None), AsyncMock()
-    ).preview_node(request, caller)
+    reply = await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).preview_node(
+        request, caller
+    )
     return dict(reply.components[0].configuration.items())
 
 
 async def test_preview_matches_the_result_of_the_write(zone: CutOffZone) -> None:
-    for number, (enforced, priority) in enumerate(
-        (e, p) for e in (False, True) for p in (2, 2, 1, 3)
-    ):
-        spec = policy_pb2.PolicySpec(
-            enforced=enforced, priority=priority, components=app(configuration={"n": number})
-        )
-        shown = await preview(
-            zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}]
-        )
+    for number, (enforced, priority) in enumerate((e, p) for e in (False, True) for p in (2, 2, 1, 3)):
+        spec = policy_pb2.PolicySpec(enforced=enforced, priority=priority, components=app(configuration={"n": number}))
+        shown = await preview(zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}])
         request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=f"p{number}", spec=spec)
-        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(
-            request, ADMIN
-        )
+        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(request, ADMIN)
         assert shown == await preview(zone, ADMIN)
 
 
 async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> None:
-    assert await preview(
-        zone, OPERATOR, desired_state={"components": app(configuration={"own": 2})}
-    ) == {
+    assert await preview(zone, OPERATOR, desired_state={"components": app(configuration={"own": 2})}) == {
         "base": 1,
         "own": 2,
     }
@@ -83,29 +73,19 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> 
 
 async def test_labels_are_sent_only_with_templated_configuration(zone: CutOffZone) -> None:
     for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon", **BUILT_IN_LABELS})):
-        apply = action_pb2.ResolvedConfig(
-            components={"app": action_pb2.ResolvedComponent(document=document)}
-        )
+        apply = action_pb2.ResolvedConfig(components={"app": action_pb2.ResolvedComponent(document=document)})
         add_labels(zone.here.replica.state, ZONE, NODE, apply)
         assert dict(apply.labels.values) == labels
 
 
-async def test_changed_files_changed_labels_and_unreported_files_are_drift(
-    zone: CutOffZone,
-) -> None:
-    spec = artifact_pb2.ArtifactSpec(
-        component="web", version="2", digest=f"sha256:{'0' * 64}", has_templates=True
-    )
+async def test_changed_files_changed_labels_and_unreported_files_are_drift(zone: CutOffZone) -> None:
+    spec = artifact_pb2.ArtifactSpec(component="web", version="2", digest=f"sha256:{'0' * 64}", has_templates=True)
     await zone.declare(Key(ROOT, "artifacts/web", ARTIFACT), spec)
 
     def impacts(configuration: dict[str, Any], **web: Any) -> list[str]:
-        desired = node_pb2.DesiredState(
-            components={"web": node_pb2.ComponentSpec(configuration=configuration)}
-        )
+        desired = node_pb2.DesiredState(components={"web": node_pb2.ComponentSpec(configuration=configuration)})
         actual = node_pb2.ActualState(components=[{"name": "web", "config_hash": "a", **web}])
-        found = file_drifts(
-            AdmissionPolicy(zone.here.replica.state, 0), ZONE, NODE, desired, actual
-        )
+        found = file_drifts(AdmissionPolicy(zone.here.replica.state, 0), ZONE, NODE, desired, actual)
         return [each.impact for _, each in found]
 
     assert impacts({}, version="1") == impacts(FILES, files={"label_names": ["rack"]}) == []

@@ -16,10 +16,7 @@ from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.moves.moving_zone import call, refusal
-from tests.unit.controller.features.rollouts.rollout_steps import (
-    OK,
-    add_nodes,
-)
+from tests.unit.controller.features.rollouts.rollout_steps import OK, add_nodes
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 
@@ -82,26 +79,19 @@ async def test_purge_remains_in_effect_until_its_replacement_is_stable(served: C
     assert OLD in await refusal(served, "DeletePolicy", name=NEW)
 
 
-async def test_enforced_configuration_does_not_reinstall_removed_software(
-    served: Controller,
-) -> None:
+async def test_enforced_configuration_does_not_reinstall_removed_software(served: Controller) -> None:
     """It needs no approval, and no autonomy for versions."""
     await create(served, "old", "files")
     await declare(served, "n1", web("removed"))
     spec = {"enforced": True, "components": {"web": {"configuration": {"tls": True}}}}
     await call(served, "CreatePolicy", domain=ROOT, policy_id="new", spec=spec)
-    assert (
-        effective_state(served.replica.state, ROOT, "nodes/n1").desired.components["web"].updater
-        == "removed"
-    )
+    assert effective_state(served.replica.state, ROOT, "nodes/n1").desired.components["web"].updater == "removed"
 
 
 async def test_a_write_that_cannot_expose_a_purge_reads_no_other_policy(served: Controller) -> None:
     await create(served, "old", "purged")
     spec = {"components": {"web": {"updater": "files", "configuration": {"tls": True}}}}
-    with mock.patch.object(
-        ProposalSnapshot, "siblings", autospec=True, side_effect=ProposalSnapshot.siblings
-    ) as read:
+    with mock.patch.object(ProposalSnapshot, "siblings", autospec=True, side_effect=ProposalSnapshot.siblings) as read:
         await create(served, "new", "files")
         await call(served, "UpdatePolicy", policy={"name": NEW, "spec": spec})
     subjects = {each.args[1].subject for each in read.call_args_list}

@@ -40,9 +40,7 @@ DIGEST = f"sha256:{'a' * 64}"
 async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zone's only node has never connected, so no staged revision becomes stable by itself."""
     async with serving_people(tmp_path) as controller:
-        await controller.stub.CreateNode(
-            node_pb2.CreateNodeRequest(domain="zone", node_id="n1"), **ADMIN
-        )
+        await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain="zone", node_id="n1"), **ADMIN)
         yield controller
 
 
@@ -83,17 +81,13 @@ async def test_a_watch_shows_that_an_abort_degrades_the_policy(served: Controlle
     while (step := await watch.read()).bookmark:
         pass
     watch.cancel()
-    assert (
-        step.changed.degraded_reason == f"revision {revision} was aborted by user:alice: it leaks"
-    )
+    assert step.changed.degraded_reason == f"revision {revision} was aborted by user:alice: it leaks"
 
 
 async def test_the_history_shows_an_approver_that_an_undo_skips_waves(served: Controller) -> None:
     await start(served)
     [first] = await revisions(served)
-    await control(
-        served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, revision=first.id, skip_waves=True
-    )
+    await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, revision=first.id, skip_waves=True)
     assert (await revisions(served))[0].cause == f"undo to {first.id}, skipping waves"
 
 
@@ -106,12 +100,8 @@ async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Contr
     assert {each.reason for each in stops} == {"other", "second"}
 
 
-@pytest.mark.parametrize(
-    ("field", "value"), [("on_failure", "ignore"), ("soak_time", {"seconds": 10**11})]
-)
-async def test_an_invalid_strategy_is_rejected_and_changes_nothing(
-    served: Controller, field: str, value: Any
-) -> None:
+@pytest.mark.parametrize(("field", "value"), [("on_failure", "ignore"), ("soak_time", {"seconds": 10**11})])
+async def test_an_invalid_strategy_is_rejected_and_changes_nothing(served: Controller, field: str, value: Any) -> None:
     await start(served)
     before = await revisions(served)
     code, _, text = await refusal(edit(served, components=app("3"), strategy={field: value}))
@@ -129,10 +119,7 @@ async def test_a_changed_release_pauses_the_revision_until_a_retry(served: Contr
     assert "has changed" in (await refusal(approve(served)))[2]
     await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
     retried, _ = await revisions(served)
-    assert (retried.state, dict(retried.release_digests)) == (
-        policy_pb2.REVISION_STATE_PROGRESSING,
-        {"app": DIGEST},
-    )
+    assert (retried.state, dict(retried.release_digests)) == (policy_pb2.REVISION_STATE_PROGRESSING, {"app": DIGEST})
 
 
 async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(served: Controller) -> None:

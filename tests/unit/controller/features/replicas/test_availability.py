@@ -25,9 +25,7 @@ MEMBERS = [Member(ID=n, clientURLs=[f"https://m{n}"], isLearner=n == 4) for n in
         pytest.param({"balancer": ONE}, None, id="load balancer"),
     ],
 )
-def test_spare_voters_are_counted(
-    endpoints: dict[str, EndpointHealth], expected: int | None
-) -> None:
+def test_spare_voters_are_counted(endpoints: dict[str, EndpointHealth], expected: int | None) -> None:
     assert spare_external_voters(MEMBERS, endpoints) == expected
 
 

@@ -31,9 +31,7 @@ TAIL, COMPLETED = rollout_pb2.ROLLOUT_STATE_TAIL, rollout_pb2.ROLLOUT_STATE_COMP
 ABORTED = rollout_pb2.ROLLOUT_STATE_ABORTED
 
 
-def report(
-    proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK
-) -> None:
+def report(proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK) -> None:
     """Writes a node's report. `update` is the state of its last update, to version 2.0."""
     state = node_pb2.ActualState(
         components=running_app(version, health=health),
@@ -46,9 +44,7 @@ def report(
 
 
 def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
-    state = connectivity_pb2.LinkState(
-        mode=f"CONNECTIVITY_MODE_{'LIVE' if is_live else 'AUTONOMOUS'}"
-    )
+    state = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{'LIVE' if is_live else 'AUTONOMOUS'}")
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
@@ -65,31 +61,21 @@ def _spec(components: Any, strategy: dict[str, Any]) -> policy_pb2.PolicySpec:
     return policy_pb2.PolicySpec(components=components, strategy={"soak_time": NO_TIME, **strategy})
 
 
-async def start(
-    controller: Controller, policy_id: str = "r1", target: Any = V2, **strategy: Any
-) -> None:
+async def start(controller: Controller, policy_id: str = "r1", target: Any = V2, **strategy: Any) -> None:
     """Creates a staged policy with the components `target`."""
-    request = policy_pb2.CreatePolicyRequest(
-        domain=ROOT, policy_id=policy_id, spec=_spec(target, strategy)
-    )
+    request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy_id, spec=_spec(target, strategy))
     await controller.stub.CreatePolicy(request)
 
 
 async def edit(controller: Controller, target: Any = V2, name: str = NAME, **strategy: Any) -> None:
     """Replaces a policy's components and strategy."""
     policy = policy_pb2.Policy(name=name, spec=_spec(target, strategy))
-    await controller.stub.UpdatePolicy(
-        policy_pb2.UpdatePolicyRequest(policy=policy, update_mask={"paths": ["spec"]})
-    )
+    await controller.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy, update_mask={"paths": ["spec"]}))
 
 
-async def start_job(
-    controller: Controller, action: Any = None, ttl: timedelta | None = None, **strategy: Any
-) -> None:
+async def start_job(controller: Controller, action: Any = None, ttl: timedelta | None = None, **strategy: Any) -> None:
     """Creates `JOB`, by default a restart."""
-    spec = job_pb2.JobSpec(
-        action=action or {"restart": {}}, ttl=ttl, strategy={"soak_time": NO_TIME, **strategy}
-    )
+    spec = job_pb2.JobSpec(action=action or {"restart": {}}, ttl=ttl, strategy={"soak_time": NO_TIME, **strategy})
     await controller.stub.CreateJob(job_pb2.CreateJobRequest(domain=ROOT, job_id="j1", spec=spec))
 
 
@@ -102,9 +88,7 @@ async def restrict(controller: Controller, **spec: Any) -> None:
     """Replaces the root domain's constraints and freezes."""
     domain = domain_pb2.Domain(name=f"domains/{ROOT}", spec=spec)
     mask = {"paths": ["spec.constraints", "spec.freezes"]}
-    await controller.stub.UpdateDomain(
-        domain_pb2.UpdateDomainRequest(domain=domain, update_mask=mask)
-    )
+    await controller.stub.UpdateDomain(domain_pb2.UpdateDomainRequest(domain=domain, update_mask=mask))
 
 
 async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
@@ -113,18 +97,14 @@ async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollo
     return found
 
 
-async def explained(
-    controller: Controller, name: str = NAME, **fields: Any
-) -> rollout_pb2.ExplainRolloutResponse:
+async def explained(controller: Controller, name: str = NAME, **fields: Any) -> rollout_pb2.ExplainRolloutResponse:
     request = rollout_pb2.ExplainRolloutRequest(name=name, **fields)
     reply: rollout_pb2.ExplainRolloutResponse = await controller.stub.ExplainRollout(request)
     return reply
 
 
 async def control(controller: Controller, action: Any, name: str = NAME, **fields: Any) -> None:
-    await controller.stub.ControlRollout(
-        rollout_pb2.ControlRolloutRequest(name=name, action=action, **fields)
-    )
+    await controller.stub.ControlRollout(rollout_pb2.ControlRolloutRequest(name=name, action=action, **fields))
 
 
 def assigned(controller: Controller, node: str) -> node_pb2.DesiredState:
@@ -134,10 +114,7 @@ def assigned(controller: Controller, node: str) -> node_pb2.DesiredState:
 
 def updating(controller: Controller, version: str = "2.0") -> list[str]:
     """Returns the nodes that are assigned a version."""
-    nodes = sorted(
-        each.removeprefix("nodes/")
-        for each in controller.replica.state.iter_subjects(ROOT, "nodes")
-    )
+    nodes = sorted(each.removeprefix("nodes/") for each in controller.replica.state.iter_subjects(ROOT, "nodes"))
     return [node for node in nodes if app_of(assigned(controller, node)).target_version == version]
 
 
@@ -158,9 +135,7 @@ async def until_shown(controller: Controller, state: Any, name: str = NAME) -> r
     return shown
 
 
-async def respond(
-    controller: Controller, node: str, to: str, expected: StepPhase, **fields: Any
-) -> None:
+async def respond(controller: Controller, node: str, to: str, expected: StepPhase, **fields: Any) -> None:
     """Waits until a node is assigned the version `to`, writes its report, and waits for the step's state."""
     await until(lambda: node in updating(controller, to))
     await controller.clock.advance(seconds=0.01)
@@ -174,9 +149,7 @@ async def update(controller: Controller, *nodes: str, version: str = "2.0") -> N
 
 
 async def fall_back(controller: Controller, node: str) -> None:
-    await respond(
-        controller, node, "2.0", StepPhase.FAILED, update=node_pb2.UPDATE_STATE_ROLLED_BACK
-    )
+    await respond(controller, node, "2.0", StepPhase.FAILED, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
 async def crash(controller: Controller, node: str) -> None:

@@ -108,10 +108,7 @@ async def test_a_new_strategy_takes_effect_only_with_an_approval(served: Control
     before = await shown(served)
     await approve(served)
     after = await shown(served)
-    assert [(each.awaits_approval, each.budget) for each in (before, after)] == [
-        (True, 10),
-        (False, 1000),
-    ]
+    assert [(each.awaits_approval, each.budget) for each in (before, after)] == [(True, 10), (False, 1000)]
 
 
 @pytest.mark.parametrize(
@@ -150,9 +147,7 @@ async def test_approval_does_not_cover_an_edit_made_after_review(served: Control
 
 
 @pytest.mark.parametrize(
-    "change",
-    [{"tags": []}, {"strategy": GATED | {"max_unavailable": 1000}}],
-    ids=["selector", "strategy"],
+    "change", [{"tags": []}, {"strategy": GATED | {"max_unavailable": 1000}}], ids=["selector", "strategy"]
 )
 async def test_an_approval_does_not_cover_a_concurrent_edit(tmp_path: Path, change: Any) -> None:
     key = Key(ZONE, "policies/r1", POLICY)
@@ -221,13 +216,9 @@ async def test_a_requirement_does_not_apply_to_inherited_policies(served: Contro
 
 
 @pytest.mark.parametrize("strategy", [{}, None], ids=["staged", "unstaged"])
-async def test_a_waiting_revision_raises_an_attention_item(
-    served: Controller, strategy: Any
-) -> None:
+async def test_a_waiting_revision_raises_an_attention_item(served: Controller, strategy: Any) -> None:
     async def is_raised() -> bool:
-        reply = await served.stub.ListAttentionItems(
-            attention_pb2.ListAttentionItemsRequest(), **ADMIN
-        )
+        reply = await served.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(), **ADMIN)
         return any("required by domains/zone" in str(each) for each in reply.items)
 
     await set_domain(served, "zone", requires_approval=True)
@@ -244,9 +235,7 @@ async def test_an_enforced_policy_waits_only_for_the_requirements_of_its_own_dom
     assert version_of(served, "n1") == version
 
 
-async def test_lifting_a_requirement_releases_a_revision_only_with_a_retry(
-    served: Controller,
-) -> None:
+async def test_lifting_a_requirement_releases_a_revision_only_with_a_retry(served: Controller) -> None:
     await set_domain(served, "region", requires_approval=True)
     await start(served, strategy=None)
     await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
@@ -273,14 +262,12 @@ async def test_forwarded_approval_requires_a_second_user(tmp_path: Path) -> None
             domain=ZONE, policy_id="r1", spec={"components": app("2.0"), "strategy": GATED}
         )
         name = (
-            await PolicyMethods(
-                zone.here.replica, AsyncMock(return_value=None), AsyncMock()
-            ).create(creation, FLEET_ADMIN)
+            await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(
+                creation, FLEET_ADMIN
+            )
         ).policy.name
         await zone.top.receive_from(zone.here)
-        approval = rollout_pb2.ControlRolloutRequest(
-            name=name, action=rollout_pb2.ROLLOUT_ACTION_APPROVE
-        )
+        approval = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_APPROVE)
         with pytest.raises(AccessDenied, match="another user must approve"):
             await above.control_rollout(approval, FLEET_ADMIN)
         assert read_policy_history(zone.here.state, ZONE, "r1").awaits_approval

@@ -13,11 +13,7 @@ from controller.fleet.desired.effective import effective_state
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key
-from souverix.v1 import (
-    domain_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import domain_pb2, node_pb2, policy_pb2
 from tests.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
@@ -43,9 +39,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_people(tmp_path) as controller:
         await add_node(controller, "n1")
         await create_policy(controller, "zone", "all", components=app("1.0"))
-        await create_policy(
-            controller, "zone", "lab", components=app("2.0"), tags=["lab"], priority=1
-        )
+        await create_policy(controller, "zone", "lab", components=app("2.0"), tags=["lab"], priority=1)
         await set_domain(controller, "region", requires_approval=True)
         yield controller
 
@@ -57,16 +51,12 @@ async def assert_needs_approval(call: Any) -> None:
 
 
 async def create_policy(served: Controller, domain: str, policy: str, **spec: Any) -> None:
-    request = policy_pb2.CreatePolicyRequest(
-        domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(**spec)
-    )
+    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(**spec))
     await served.stub.CreatePolicy(request, **ADMIN)
 
 
 async def set_policy(served: Controller, policy: str, **spec: Any) -> None:
-    changed = policy_pb2.Policy(
-        name=f"domains/zone/policies/{policy}", spec=policy_pb2.PolicySpec(**spec)
-    )
+    changed = policy_pb2.Policy(name=f"domains/zone/policies/{policy}", spec=policy_pb2.PolicySpec(**spec))
     request = policy_pb2.UpdatePolicyRequest(policy=changed)
     request.update_mask.paths.extend(f"spec.{name}" for name in spec)
     await served.stub.UpdatePolicy(request, **ALICE)
@@ -110,9 +100,7 @@ async def test_version_cannot_be_restored_from_a_conflict(tmp_path: Path) -> Non
 
 async def test_other_node_writes_need_no_approval(served: Controller) -> None:
     await served.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)
-    await served.stub.UpdateNode(
-        update(desired_state={"components": app(configuration={"x": 1})}), **ALICE
-    )
+    await served.stub.UpdateNode(update(desired_state={"components": app(configuration={"x": 1})}), **ALICE)
     await add_node(served, "n2", spec={"tags": ["lab"]})
     await add_node(served, "n3", "other", desired_state=V2)
     assert version_of(served, "n3", "other") == "2.0"
@@ -134,9 +122,7 @@ async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
     assert desired() == app("2.0")
 
 
-async def test_unapproved_policy_with_the_same_id_does_not_shadow_a_referenced_policy(
-    served: Controller,
-) -> None:
+async def test_unapproved_policy_with_the_same_id_does_not_shadow_a_referenced_policy(served: Controller) -> None:
     await set_domain(served, "region", requires_approval=False)
     await create_policy(served, "global", "next", components=app("3.0"), tags=["none"])
     await served.stub.UpdateNode(update(desired_state={"policy": "next"}), **ADMIN)
@@ -161,9 +147,7 @@ async def test_requirement_does_not_block_other_domains(served: Controller) -> N
     assert version_of(served, "n2", "other") == "3.0"
 
 
-async def test_move_can_neither_change_the_version_nor_escape_the_requirement(
-    served: Controller,
-) -> None:
+async def test_move_can_neither_change_the_version_nor_escape_the_requirement(served: Controller) -> None:
     assert (await refusal(move(served, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
     await add_node(served, "n2", "other")
     await assert_needs_approval(move(served, "n2", "zone"))
@@ -172,9 +156,7 @@ async def test_move_can_neither_change_the_version_nor_escape_the_requirement(
     await move(served, "n1", "other", ADMIN)
 
 
-async def test_tag_cannot_select_a_version_from_the_current_or_stable_revision(
-    served: Controller,
-) -> None:
+async def test_tag_cannot_select_a_version_from_the_current_or_stable_revision(served: Controller) -> None:
     await add_node(served, "canary", spec={"tags": ["lab"]})
     await set_policy(served, "lab", tags=["new"], strategy={"condition": "battery >= 101"})
     await approve(served, name="domains/zone/policies/lab")

@@ -141,7 +141,5 @@ def test_reduced_budget_grants_no_slots_until_enough_are_free() -> None:
         (0, {"a": 1}, {"a": 0}),
     ],
 )
-def test_slots_are_divided_evenly(
-    places: int, needs: dict[str, int], shares: dict[str, int]
-) -> None:
+def test_slots_are_divided_evenly(places: int, needs: dict[str, int], shares: dict[str, int]) -> None:
     assert divide_fairly(places, needs) == shares

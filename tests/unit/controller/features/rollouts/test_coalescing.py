@@ -16,9 +16,7 @@ from controller.features.rollouts.verdict import explain_unfinished_wave
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutWave
 
-OLD = RolloutRun(
-    waves=[Counts(ready=2, updating=2, succeeded=1)], used=2, needed=2, reason="4 left"
-)
+OLD = RolloutRun(waves=[Counts(ready=2, updating=2, succeeded=1)], used=2, needed=2, reason="4 left")
 NEW = RolloutRun(waves=[Counts(ready=1, soaking=2, succeeded=2)], used=2, needed=1, reason="3 left")
 
 
@@ -55,9 +53,7 @@ STATES = st.sampled_from((*ACTIVE, "succeeded")) | st.sampled_from(NODE_STATES)
 def test_outdated_record_hides_no_failure_and_passes_no_wave(
     transitions: list[tuple[str, str]], is_soaking: bool, min_succeeded: int
 ) -> None:
-    old, new = (
-        RolloutRun(is_stable=True, waves=[Counts(soaking=int(is_soaking))]) for _ in range(2)
-    )
+    old, new = (RolloutRun(is_stable=True, waves=[Counts(soaking=int(is_soaking))]) for _ in range(2))
     for states in transitions:
         for record, state in zip((old, new), states, strict=True):
             setattr(record.waves[0], state, getattr(record.waves[0], state) + 1)

@@ -13,11 +13,7 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
-from souverix.v1 import (
-    domain_pb2,
-    node_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import domain_pb2, node_pb2, rollout_pb2
 from tests.components import running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
@@ -76,9 +72,7 @@ async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Cont
 
 async def test_a_rollout_continues_when_a_freeze_expires(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await restrict(
-        controller, freezes=[{"end_time": {"seconds": int(time.time()) + 30}, "reason": "match"}]
-    )
+    await restrict(controller, freezes=[{"end_time": {"seconds": int(time.time()) + 30}, "reason": "match"}])
     await start(controller)
     await controller.clock.advance(seconds=25)
     assert not updating(controller)
@@ -86,16 +80,12 @@ async def test_a_rollout_continues_when_a_freeze_expires(controller: Controller)
     assert updating(controller) == ["n1"]
 
 
-async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
-    controller: Controller,
-) -> None:
+async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(controller: Controller) -> None:
     await add_nodes(controller, "free", "closed", "low")
     # A window of one minute is too short for any update.
     short = node_pb2.Constraints(maintenance_window="00:00-00:01")
     charged = node_pb2.Constraints(min_battery_pct=50)
-    weak = node_pb2.ActualState(
-        components=running_app("1.0"), runtime=node_pb2.RuntimeState(health=OK, battery_pct=20)
-    )
+    weak = node_pb2.ActualState(components=running_app("1.0"), runtime=node_pb2.RuntimeState(health=OK, battery_pct=20))
 
     def declare(proposal: Proposal) -> None:
         for node, constraints in (("closed", short), ("low", charged)):
@@ -110,9 +100,7 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
     assert updating(controller) == ["free"]
 
 
-async def test_emergency_overrides_constraints_and_its_reason_is_audited(
-    controller: Controller,
-) -> None:
+async def test_emergency_overrides_constraints_and_its_reason_is_audited(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     await restrict(controller, freezes=[freeze])
@@ -120,7 +108,5 @@ async def test_emergency_overrides_constraints_and_its_reason_is_audited(
     await control(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
     records = [item.write.body() for item in controller.replica.state.audits]
-    noted = [
-        (each.resource, each.message) for each in records if each.action == "constraints.overridden"
-    ]
+    noted = [(each.resource, each.message) for each in records if each.action == "constraints.overridden"]
     assert noted == [(NAME, "CVE-2026-1")]

@@ -108,10 +108,7 @@ async def test_earlier_override_does_not_bypass_a_later_freeze(served: Controlle
     await freeze(served, "region")
     kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
     [exception] = (await shown(served)).exceptions
-    assert (list(kept.apply.components), kept.until_ms) == (
-        [],
-        exception.expire_time.ToMilliseconds(),
-    )
+    assert (list(kept.apply.components), kept.until_ms) == ([], exception.expire_time.ToMilliseconds())
     await add_node(served, "n2")
     await until_shown(served, lambda each: each.waves[0].deferred == 1)
     assert not version_of(served, "n2")
@@ -127,9 +124,7 @@ async def test_an_exception_covers_only_the_policy_that_it_names(served: Control
     assert list(kept.apply.components) == ["app"]
 
 
-async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself(
-    served: Controller,
-) -> None:
+async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself(served: Controller) -> None:
     await add_node(served, "n2", "other")
     await freeze(served, "global", allows_local_emergencies=True)
     await start(served, ADMIN, UPSTREAM)
@@ -175,14 +170,10 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
         await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
         zone.top.scripted.up.add(zone.here.name)
-        await zone.declare(
-            Key(ZONE, "policies/r1", POLICY), POLICY.message(components=app("2.0"), strategy={})
-        )
+        await zone.declare(Key(ZONE, "policies/r1", POLICY), POLICY.message(components=app("2.0"), strategy={}))
         above = RolloutControl(zone.top.replica)
         request = rollout_pb2.ControlRolloutRequest(
-            name=f"domains/{ZONE}/policies/r1",
-            action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE,
-            reason="urgent",
+            name=f"domains/{ZONE}/policies/r1", action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="urgent"
         )
         with pytest.raises(AccessDenied, match="overriding a freeze"):
             await above.control_rollout(request, ZONE_ADMIN)

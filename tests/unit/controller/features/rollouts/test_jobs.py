@@ -16,14 +16,7 @@ from controller.fleet.state_view import timestamp
 from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from souverix.v1 import (
-    command_pb2,
-    connectivity_pb2,
-    domain_pb2,
-    job_pb2,
-    node_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import command_pb2, connectivity_pb2, domain_pb2, job_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
@@ -77,9 +70,7 @@ async def answer(controller: Controller, count: int, result: str = "SUCCEEDED") 
     await submit(controller, partial(deliver, answer=delivery))
 
 
-async def test_nodes_run_a_job_within_the_budget_and_a_retry_repeats_only_failures(
-    controller: Controller,
-) -> None:
+async def test_nodes_run_a_job_within_the_budget_and_a_retry_repeats_only_failures(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start_job(controller, max_unavailable=1, max_failures=1)
     for count, result in enumerate(["SUCCEEDED", "FAILED", "SUCCEEDED"], start=1):
@@ -91,12 +82,8 @@ async def test_nodes_run_a_job_within_the_budget_and_a_retry_repeats_only_failur
     assert (await until_shown(controller, COMPLETED, JOB)).waves[0].succeeded == 3
 
 
-async def test_a_node_runs_a_job_once_despite_later_steps_and_a_move(
-    controller: Controller,
-) -> None:
-    await controller.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT})
-    )
+async def test_a_node_runs_a_job_once_despite_later_steps_and_a_move(controller: Controller) -> None:
+    await controller.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT}))
     await add_nodes(controller, "n1")
     await add_nodes(controller, "away", is_live=False)
     await start_job(controller)
@@ -109,9 +96,7 @@ async def test_a_node_runs_a_job_once_despite_later_steps_and_a_move(
     assert (counts.succeeded, counts.deferred, len(deliveries(controller))) == (1, 1, 1)
 
 
-async def test_a_job_skips_new_nodes_and_nodes_that_return_after_its_deadline(
-    controller: Controller,
-) -> None:
+async def test_a_job_skips_new_nodes_and_nodes_that_return_after_its_deadline(controller: Controller) -> None:
     await add_nodes(controller, "late", is_live=False)
     await start_job(controller, ttl=timedelta(seconds=20))
     await controller.clock.advance(seconds=1)
@@ -139,9 +124,7 @@ async def test_an_abort_is_final_but_a_recreated_job_starts_over(controller: Con
     assert [node for _, node in deliveries(controller)] == ["n1", "n1", "n2"]
 
 
-async def test_a_node_that_does_not_return_from_a_restart_keeps_its_slot(
-    controller: Controller,
-) -> None:
+async def test_a_node_that_does_not_return_from_a_restart_keeps_its_slot(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start_job(controller, max_unavailable=1, max_failures=1)
     await until(lambda: len(deliveries(controller)) == 1)
@@ -178,9 +161,7 @@ def visit(proposal: Proposal, node: str) -> None:
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
-async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connection(
-    controller: Controller,
-) -> None:
+async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connection(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await submit(controller, partial(visit, node="n1"))
     await start_job(controller, node_timeout={"seconds": 1})

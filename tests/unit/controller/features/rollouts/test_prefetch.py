@@ -40,12 +40,8 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         for version, digest in (("1.0", OLD), ("2.0", NEW)):
             kind = supply_chain_pb2.ARTIFACT_KIND_PACKAGE
-            spec = artifact_pb2.ArtifactSpec(
-                kind=kind, component="app", version=version, digest=digest
-            )
-            request = artifact_pb2.CreateArtifactRequest(
-                domain=ROOT, artifact_id=f"v{version[0]}", spec=spec
-            )
+            spec = artifact_pb2.ArtifactSpec(kind=kind, component="app", version=version, digest=digest)
+            request = artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"v{version[0]}", spec=spec)
             await served.stub.CreateArtifact(request)
         yield served
 
@@ -81,9 +77,7 @@ class _Link:
         pass
 
 
-async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_an_abort(
-    controller: Controller,
-) -> None:
+async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_an_abort(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await restrict(controller, constraints=CLOSED)
     around = Surroundings(controller, "n1", "n2")
@@ -130,9 +124,7 @@ async def test_a_rollback_prefetches_the_stable_release(controller: Controller) 
     assert (await around.told(), around.fetched) == ({"n1"}, [OLD])
 
 
-async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(
-    controller: Controller,
-) -> None:
+async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     around = Surroundings(controller, "n2")
     with controller.replica.changes.listen(around.ahead.on_commit):

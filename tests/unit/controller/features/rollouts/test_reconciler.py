@@ -25,14 +25,7 @@ from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    advice_pb2,
-    audit_pb2,
-    domain_pb2,
-    node_pb2,
-    policy_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import advice_pb2, audit_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, submit
@@ -87,9 +80,7 @@ async def start_stable(controller: Controller) -> None:
 
 
 async def add_domain(controller: Controller) -> None:
-    await controller.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT})
-    )
+    await controller.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="shop", spec={"parent": ROOT}))
 
 
 # The budget.
@@ -124,9 +115,7 @@ async def test_a_silent_node_keeps_its_slot(controller: Controller) -> None:
     await update(controller, "n1", "n2")
 
 
-async def test_a_smaller_budget_applies_to_steps_that_replace_others(
-    controller: Controller,
-) -> None:
+async def test_a_smaller_budget_applies_to_steps_that_replace_others(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start(controller)
     await until(lambda: len(updating(controller)) == 3)
@@ -138,9 +127,7 @@ async def test_a_smaller_budget_applies_to_steps_that_replace_others(
     assert updating(controller, "3.0") == ["n1"]
 
 
-async def test_queued_draft_writes_nothing_after_an_authority_transfer(
-    controller: Controller,
-) -> None:
+async def test_queued_draft_writes_nothing_after_an_authority_transfer(controller: Controller) -> None:
     replica, run = controller.replica, DomainRun(ROOT, ROOT, "policies/r1")
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
@@ -163,9 +150,7 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
     await start(controller, waves=[CANARY])
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["canary"]
-    assert (
-        await rollout(controller)
-    ).reason == "canary: waiting for the first node to update and soak"
+    assert (await rollout(controller)).reason == "canary: waiting for the first node to update and soak"
     await update(controller, "canary")
     await until(lambda: len(updating(controller)) == 3)
     records = [item.write.body() for item in controller.replica.state.audits]
@@ -197,25 +182,18 @@ async def test_an_inconclusive_first_wave_borrows_a_node_unless_it_has_a_filter(
     await update(controller, "n1", "n2")
 
 
-async def test_a_revision_waits_until_a_canary_has_connected_and_reported(
-    controller: Controller,
-) -> None:
+async def test_a_revision_waits_until_a_canary_has_connected_and_reported(controller: Controller) -> None:
     await controller.clock.idle()
     await submit(controller, partial(create, node="n1"), partial(link, node="n1"))
     await start(controller)
     await controller.clock.advance(seconds=10)
     shown = await rollout(controller)
-    assert (shown.stable_revision, shown.reason) == (
-        "",
-        "no node is available as a canary; 1 cannot be updated now",
-    )
+    assert (shown.stable_revision, shown.reason) == ("", "no node is available as a canary; 1 cannot be updated now")
     await submit(controller, partial(report, node="n1"))
     await update(controller, "n1")
 
 
-async def test_an_edit_during_a_rollout_starts_again_with_the_canary(
-    controller: Controller,
-) -> None:
+async def test_an_edit_during_a_rollout_starts_again_with_the_canary(controller: Controller) -> None:
     await add_nodes(controller, "canary", "n1", "n2")
     await start(controller, waves=[CANARY], max_unavailable=1)
     await update(controller, "canary")
@@ -226,9 +204,7 @@ async def test_an_edit_during_a_rollout_starts_again_with_the_canary(
     await update(controller, "canary", "n1", "n2", version="3.0")
 
 
-async def test_a_revision_that_changes_no_node_becomes_stable_without_a_step(
-    controller: Controller,
-) -> None:
+async def test_a_revision_that_changes_no_node_becomes_stable_without_a_step(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await add_nodes(controller, "n2", is_live=False)
     await start(controller, target=app("1.0"), waves=[CANARY])
@@ -262,9 +238,7 @@ async def test_reconnecting_node_updates_directly_to_the_target(controller: Cont
     await until_shown(controller, COMPLETED)
 
 
-async def test_node_runs_the_steps_of_two_policies_sequentially(
-    controller: Controller,
-) -> None:
+async def test_node_runs_the_steps_of_two_policies_sequentially(controller: Controller) -> None:
     other = f"domains/{ROOT}/policies/values"
     await add_nodes(controller, "n1")
     await start(controller)
@@ -278,12 +252,8 @@ async def test_node_runs_the_steps_of_two_policies_sequentially(
 
 async def test_steps_without_a_slot_come_first(controller: Controller) -> None:
     for policy, version in (("a", "2.0"), ("z", "1.0")):
-        spec = policy_pb2.PolicySpec(
-            components=app(version), priority=int(policy == "a"), strategy={}
-        )
-        await controller.stub.CreatePolicy(
-            policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy, spec=spec)
-        )
+        spec = policy_pb2.PolicySpec(components=app(version), priority=int(policy == "a"), strategy={})
+        await controller.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy, spec=spec))
         await until_shown(controller, COMPLETED, f"domains/{ROOT}/policies/{policy}")
     await add_nodes(controller, "n1")
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
@@ -302,19 +272,13 @@ async def test_a_failure_pauses_the_rollout_until_there_is_a_fix(controller: Con
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["n1"]
     told = await explained(controller)
-    assert (told.advice, told.nodes[0].node, told.nodes[0].state) == (
-        advice_pb2.ADVICE_UNSAFE,
-        "n1",
-        "failed",
-    )
+    assert (told.advice, told.nodes[0].node, told.nodes[0].state) == (advice_pb2.ADVICE_UNSAFE, "n1", "failed")
     await edit(controller, app("2.1"))
     await update(controller, "n1", "n2", version="2.1")
     await until_shown(controller, COMPLETED)
 
 
-async def test_resume_accepts_the_failures_so_far_and_only_retry_repeats_them(
-    controller: Controller,
-) -> None:
+async def test_resume_accepts_the_failures_so_far_and_only_retry_repeats_them(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, max_unavailable=1)
     for node in ("n1", "n2"):
@@ -338,9 +302,7 @@ async def test_failures_still_count_when_their_wave_is_removed(controller: Contr
     assert (await rollout(controller)).waves[0].failed == 1
 
 
-async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
-    controller: Controller,
-) -> None:
+async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(controller: Controller) -> None:
     await add_nodes(controller, "canary", "n1", "n2")
     await start(controller, waves=[CANARY], max_unavailable=1)
     await update(controller, "canary")
@@ -352,9 +314,7 @@ async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
     assert not steps(controller, "n2")
 
 
-async def test_canary_failure_in_the_tail_state_pauses_the_rollout_for_offline_nodes(
-    controller: Controller,
-) -> None:
+async def test_canary_failure_in_the_tail_state_pauses_the_rollout_for_offline_nodes(controller: Controller) -> None:
     await add_nodes(controller, "canary")
     await add_nodes(controller, "away", is_live=False)
     await start(controller, waves=[CANARY])
@@ -374,9 +334,7 @@ async def test_a_node_that_is_down_gets_the_fix_before_its_wave(controller: Cont
     await update(controller, "n1", "canary", version="2.1")
 
 
-async def test_a_stuck_node_is_still_reported_when_the_policy_stops_selecting_it(
-    controller: Controller,
-) -> None:
+async def test_a_stuck_node_is_still_reported_when_the_policy_stops_selecting_it(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller)
     await crash(controller, "n1")
@@ -403,9 +361,7 @@ async def test_a_node_is_stuck_only_after_its_update_has_ended(controller: Contr
     await update(controller, "n1")
 
 
-async def test_an_automatic_abort_rolls_back_and_only_slot_holders_ignore_a_freeze(
-    controller: Controller,
-) -> None:
+async def test_an_automatic_abort_rolls_back_and_only_slot_holders_ignore_a_freeze(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start_stable(controller)
     await edit(controller, on_failure="abort", condition="version = 1.0")
@@ -452,9 +408,7 @@ async def test_a_pruned_aborted_revision_rolls_back_during_a_pause(controller: C
         def stop(action: rollout_pb2.RolloutAction) -> str:
             latest = read_policy_history(proposal, ROOT, "r1").revisions[0]
             request = rollout_pb2.ControlRolloutRequest(action=action)
-            draft = draft_user_stop(
-                proposal, latest.rollout, request, "user:test", proposal.wall_ms
-            )
+            draft = draft_user_stop(proposal, latest.rollout, request, "user:test", proposal.wall_ms)
             assert draft is not None
             proposal.write(*draft[0], draft[1], principal="user:test")
             return latest.id
@@ -487,9 +441,7 @@ async def test_a_user_pauses_and_resumes(controller: Controller) -> None:
 # Changes of the fleet.
 
 
-async def test_override_during_an_update_frees_the_slot_and_is_reported(
-    controller: Controller,
-) -> None:
+async def test_override_during_an_update_frees_the_slot_and_is_reported(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, max_unavailable=1)
     await until(lambda: updating(controller))
@@ -500,19 +452,13 @@ async def test_override_during_an_update_frees_the_slot_and_is_reported(
     assert (await explained(controller)).nodes[0].reason == "overridden by the node's override"
 
 
-async def test_enforced_policy_overrides_the_rollout_and_is_reported(
-    controller: Controller,
-) -> None:
+async def test_enforced_policy_overrides_the_rollout_and_is_reported(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     spec = policy_pb2.PolicySpec(components=app("1.0"), enforced=True)
-    await controller.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="held", spec=spec)
-    )
+    await controller.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="held", spec=spec))
     await start(controller)
     assert (await until_shown(controller, COMPLETED)).waves[0].overridden == 1
-    assert (await explained(controller)).nodes[
-        0
-    ].reason == f"overridden by domains/{ROOT}/policies/held"
+    assert (await explained(controller)).nodes[0].reason == f"overridden by domains/{ROOT}/policies/held"
     assert not updating(controller)
 
 
@@ -554,9 +500,7 @@ async def test_a_node_is_not_moved_during_its_update(controller: Controller) -> 
     assert (await until_shown(controller, COMPLETED)).waves[0].succeeded == 1
 
 
-async def test_a_finished_rollout_is_inert_until_a_node_falls_behind(
-    controller: Controller,
-) -> None:
+async def test_a_finished_rollout_is_inert_until_a_node_falls_behind(controller: Controller) -> None:
     await add_domain(controller)
     await add_nodes(controller, "n1")
     await start(controller)
@@ -575,9 +519,7 @@ async def test_a_finished_rollout_is_inert_until_a_node_falls_behind(
 async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     spec = policy_pb2.PolicySpec(components=V2)
-    await controller.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="r1", spec=spec)
-    )
+    await controller.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="r1", spec=spec))
     await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).complete
     assert not list(controller.replica.state.iter_subjects(ROOT, "runs"))
@@ -598,19 +540,12 @@ async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Cont
         ({"condition": "battery >"}, "condition"),
     ],
 )
-async def test_an_invalid_strategy_is_rejected(
-    controller: Controller, strategy: Any, field: str
-) -> None:
+async def test_an_invalid_strategy_is_rejected(controller: Controller, strategy: Any, field: str) -> None:
     code, info, _ = await refusal(start(controller, **strategy))
-    assert (code, info.metadata["field"]) == (
-        grpc.StatusCode.INVALID_ARGUMENT,
-        f"spec.strategy.{field}",
-    )
+    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, f"spec.strategy.{field}")
 
 
-async def test_new_leader_finds_active_steps_without_reading_every_stale_row(
-    controller: Controller,
-) -> None:
+async def test_new_leader_finds_active_steps_without_reading_every_stale_row(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start(controller, max_unavailable=1)
     await controller.clock.advance(seconds=10)

@@ -82,9 +82,7 @@ async def test_negative_node_count_is_rejected(controller: Controller) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
 
 
-async def test_an_explanation_shows_problems_first_and_counts_the_rest(
-    controller: Controller,
-) -> None:
+async def test_an_explanation_shows_problems_first_and_counts_the_rest(controller: Controller) -> None:
     await add_nodes(controller, "b-away", "a-away", "c-away", is_live=False)
     await add_nodes(controller, "done", "slow")
     await start(controller)
@@ -110,9 +108,7 @@ async def test_a_stalled_job_needs_attention_until_it_is_deleted(controller: Con
     assert not await is_held(controller)
 
 
-async def test_a_failure_needs_attention_until_the_rollout_is_retried(
-    controller: Controller,
-) -> None:
+async def test_a_failure_needs_attention_until_the_rollout_is_retried(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller)
     assert not await is_held(controller)
@@ -122,9 +118,7 @@ async def test_a_failure_needs_attention_until_the_rollout_is_retried(
     assert not await is_held(controller)
 
 
-async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(
-    controller: Controller,
-) -> None:
+async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller)
     await update(controller, "n1")
@@ -169,9 +163,7 @@ async def test_drift_reports_why_a_node_is_waiting(controller: Controller) -> No
     assert [await reason(each) for each in ("c2", "c3", "n1")] == ["SLOT", "CONNECTION", "WAVE"]
 
 
-async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(
-    controller: Controller,
-) -> None:
+async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = {"reason": "sale", "end_time": timestamp(wall_clock_ms() + 15_000)}
     await restrict(controller, freezes=[freeze])
@@ -182,9 +174,7 @@ async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(
     assert not await is_held(controller)
 
 
-async def test_stalled_job_reports_a_reason_and_stops_needing_attention_at_its_deadline(
-    controller: Controller,
-) -> None:
+async def test_stalled_job_reports_a_reason_and_stops_needing_attention_at_its_deadline(controller: Controller) -> None:
     await add_nodes(controller, "n1", is_live=False)
     await start_job(controller, ttl=timedelta(seconds=12))
     assert await is_held(controller)
@@ -193,9 +183,7 @@ async def test_stalled_job_reports_a_reason_and_stops_needing_attention_at_its_d
     assert (await rollout(controller, JOB)).state == rollout_pb2.ROLLOUT_STATE_EXPIRED
 
 
-async def test_a_completed_rollout_counts_a_new_node_without_a_write(
-    controller: Controller,
-) -> None:
+async def test_a_completed_rollout_counts_a_new_node_without_a_write(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller)
     await update(controller, "n1")
@@ -211,9 +199,7 @@ async def test_a_completed_rollout_counts_a_new_node_without_a_write(
 
 @pytest.mark.parametrize("action", ["PAUSE", "ABORT"])
 async def test_a_stopped_rollout_does_not_poll(controller: Controller, action: str) -> None:
-    await controller.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="lab", spec={"parent": ROOT})
-    )
+    await controller.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="lab", spec={"parent": ROOT}))
     await add_nodes(controller, "n1", "n2")
     await start(controller, max_unavailable=1)
     await fall_back(controller, "n1")

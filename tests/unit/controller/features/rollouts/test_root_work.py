@@ -57,9 +57,7 @@ async def start_rollout(root: Controller, *, max_unavailable: int, soak_s: float
 async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
     root = tree[ROOT]
     first_offset = root.state.next_offset
-    with mock.patch.object(
-        SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish
-    ) as summarize:
+    with mock.patch.object(SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish) as summarize:
         await start_rollout(root, max_unavailable=NODES // 2, soak_s=1)
         await root.clock.advance(seconds=25)
 
@@ -73,9 +71,7 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
         for run in commit.runs
         for event in run.events
     )
-    reads = sum(
-        committed_state(call.args[0].state_view) is root.state for call in summarize.call_args_list
-    )
+    reads = sum(committed_state(call.args[0].state_view) is root.state for call in summarize.call_args_list)
     assert events.pop(aspects.NODE_ASSIGNMENT) == 3 * NODES
     assert events.pop(aspects.ACTUAL_STATE) == events.pop(aspects.LOCAL_EVENT) == NODES
     assert events.total() <= 0.7 * NODES
@@ -89,10 +85,7 @@ async def test_coalesced_progress_is_recorded_without_a_further_change(
 ) -> None:
     monkeypatch.setattr(coalescing, "INTERVAL_PER_CHILD_MS", 20_000)
     monkeypatch.setattr(coalescing, "MAX_INTERVAL_MS", 20_000)
-    root, shares = (
-        tree[ROOT],
-        [NAME.replace(f"{ROOT}/policies/", f"{zone}/policies/{ROOT}.") for zone in ZONES],
-    )
+    root, shares = (tree[ROOT], [NAME.replace(f"{ROOT}/policies/", f"{zone}/policies/{ROOT}.") for zone in ZONES])
 
     async def count_soaking(*names: str) -> int:
         return sum([count_nodes((await rollout(root, name)).waves, "soaking") for name in names])

@@ -10,13 +10,7 @@ import pytest
 from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.rollout import Rollout
-from controller.features.rollouts.run import (
-    NextRun,
-    RolloutTreeView,
-    mark_unreachable,
-    next_run,
-    read_tree_view,
-)
+from controller.features.rollouts.run import NextRun, RolloutTreeView, mark_unreachable, next_run, read_tree_view
 from controller.fleet.rollouts.runs import DomainRun
 from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -37,16 +31,11 @@ class Tree:
     """The records of the domain "top" and its zones."""
 
     def __init__(self, **strategy: Any) -> None:
-        self.rollout = Rollout(
-            DomainRun("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1"
-        )
+        self.rollout = Rollout(DomainRun("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1")
         self.top, self.zones = RolloutRun(), dict[str, RolloutRun]()
 
     def lead(
-        self,
-        own: LocalNodeSummary = NO_NODES,
-        unreachable: tuple[str, ...] = (),
-        holder: str = "top/1",
+        self, own: LocalNodeSummary = NO_NODES, unreachable: tuple[str, ...] = (), holder: str = "top/1"
     ) -> NextRun:
         for zone in unreachable:
             mark_unreachable(self.zones[zone], self.rollout)
@@ -58,9 +47,7 @@ class Tree:
     def report(self, zone: str, own: LocalNodeSummary, incarnation: int = 1) -> NextRun:
         rollout = replace(self.rollout, run=self.rollout.run._replace(domain=zone))
         before = self.zones.get(zone, RolloutRun())
-        result = next_run(
-            before, f"{zone}/{incarnation}", rollout, RolloutTreeView(self.top, self.top), own
-        )
+        result = next_run(before, f"{zone}/{incarnation}", rollout, RolloutTreeView(self.top, self.top), own)
         self.zones[zone] = result.record
         return result
 
@@ -76,9 +63,7 @@ def test_reduced_budget_also_applies_in_zones() -> None:
 
 def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     root = root_controller()
-    rollout = Rollout(
-        DomainRun(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1"
-    )
+    rollout = Rollout(DomainRun(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1")
     for zone in "ab":
         root.declare(zone, ROOT)
     forged = RolloutRun(holder="b/1", upstream={"top/1": RolloutAccount(granted=2, returned=2)})
@@ -94,10 +79,7 @@ def test_disconnected_zone_keeps_its_slots_across_revisions_and_is_reported() ->
     tree.lead()
     tree.rollout = replace(tree.rollout, revision="2", target="2", epoch="2/0")
     assert tree.lead(waiting(1), unreachable=("a",)).slots == 0
-    assert (
-        "reserved by a disconnected or replaced controller of a; raise maxUnavailable"
-        in tree.top.reason
-    )
+    assert "reserved by a disconnected or replaced controller of a; raise maxUnavailable" in tree.top.reason
     tree.rollout.strategy.max_unavailable = 4
     assert tree.lead(waiting(2), unreachable=("a",)).slots == 2
 
@@ -128,13 +110,7 @@ def test_a_new_owner_pauses_only_an_unfinished_rollout(is_finished: bool) -> Non
 def test_only_a_new_failure_stops_a_rollout_even_if_the_count_is_unchanged() -> None:
     tree = Tree()
     history = (["n1"], ["n1"], ["n2"], ["n2", "n3"], ["n3"])
-    assert [bool(tree.lead(failed(*each)).stop) for each in history] == [
-        True,
-        False,
-        True,
-        True,
-        False,
-    ]
+    assert [bool(tree.lead(failed(*each)).stop) for each in history] == [True, False, True, True, False]
 
 
 def test_the_lowest_domain_that_sees_too_many_failures_stops_the_rollout() -> None:

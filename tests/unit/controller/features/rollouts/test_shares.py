@@ -51,15 +51,10 @@ async def pages(call: Any, request: Any) -> list[Any]:
 
 async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> None:
     await served.stub.ControlRollout(
-        rollout_pb2.ControlRolloutRequest(
-            name=WHOLE, action="ROLLOUT_ACTION_PAUSE", reason="foreign"
-        ),
-        **ADMIN,
+        rollout_pb2.ControlRolloutRequest(name=WHOLE, action="ROLLOUT_ACTION_PAUSE", reason="foreign"), **ADMIN
     )
     await until_shown(served, lambda each: each.reason.startswith("foreign (paused by "), WHOLE)
-    share = (
-        await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)
-    ).rollout
+    share = (await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)).rollout
     reports = await pages(served.stub.ExplainRollout, rollout_pb2.ExplainRolloutRequest(name=SHARE))
     assert (count_wave_nodes(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
     assert [node.node for each in reports for node in each.nodes] == ["n1", "n2"]
@@ -84,12 +79,8 @@ async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> 
             await control(served, f"ROLLOUT_ACTION_{action}", ALICE, name)
 
 
-async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(
-    served: Controller,
-) -> None:
-    rollouts = served.stub.WatchRollouts(
-        rollout_pb2.WatchRolloutsRequest(domain="zone", include_shares=True), **ALICE
-    )
+async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(served: Controller) -> None:
+    rollouts = served.stub.WatchRollouts(rollout_pb2.WatchRolloutsRequest(domain="zone", include_shares=True), **ALICE)
     policies = served.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="region"), **ALICE)
     async with asyncio.timeout(DEADLINE_S):
         for watch, name in ((rollouts, SHARE), (policies, WHOLE)):
@@ -108,9 +99,7 @@ async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(
     assert "foreign" not in str(replies)
 
 
-async def test_running_rollouts_are_listed_before_paused_and_finished_ones(
-    served: Controller,
-) -> None:
+async def test_running_rollouts_are_listed_before_paused_and_finished_ones(served: Controller) -> None:
     aborted, paused = "domains/zone/policies/a", "domains/zone/policies/b"
     for name, action in ((paused, "ROLLOUT_ACTION_PAUSE"), (aborted, "ROLLOUT_ACTION_ABORT")):
         await start(served, name=name, components=app("3.0"))

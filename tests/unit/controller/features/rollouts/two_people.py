@@ -56,9 +56,7 @@ async def serving_people(directory: Path) -> AsyncIterator[Controller]:
             creation = domain_pb2.CreateDomainRequest(domain_id=domain, spec=spec)
             await served.stub.CreateDomain(creation, **ADMIN)
             binding = access_pb2.CreateRoleBindingRequest(
-                domain=domain,
-                binding_id="b1",
-                spec=access_pb2.RoleBindingSpec(role=role, members=members),
+                domain=domain, binding_id="b1", spec=access_pb2.RoleBindingSpec(role=role, members=members)
             )
             await served.stub.CreateRoleBinding(binding, **ADMIN)
         yield served
@@ -77,11 +75,7 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
     await served.stub.CreateNode(request, **ADMIN)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await write(served, Key(domain, f"nodes/{node}", LINK_STATE), live)
-    await write(
-        served,
-        Key(domain, f"nodes/{node}", ACTUAL_STATE),
-        node_pb2.ActualState(components=running_app("0.1")),
-    )
+    await write(served, Key(domain, f"nodes/{node}", ACTUAL_STATE), node_pb2.ActualState(components=running_app("0.1")))
     await served.replica.nodes.catch_up()
 
 
@@ -90,9 +84,7 @@ async def write(served: Controller, key: Key, body: Any, principal: str = "user:
 
     def draft(proposal: Proposal) -> None:
         if key.aspect == POLICY:
-            write_policy(
-                proposal, key.domain, key.subject.partition("/")[2], body, principal=principal
-            )
+            write_policy(proposal, key.domain, key.subject.partition("/")[2], body, principal=principal)
         else:
             proposal.write(*key, body, principal=principal)
 
@@ -112,9 +104,7 @@ async def start(served: Controller, by: Any = ALICE, name: str = NAME, **spec: A
 
 
 async def start_job(served: Controller, by: Any = ALICE, **spec: Any) -> None:
-    await served.stub.CreateJob(
-        job_pb2.CreateJobRequest(domain="zone", job_id="j1", spec=spec), **by
-    )
+    await served.stub.CreateJob(job_pb2.CreateJobRequest(domain="zone", job_id="j1", spec=spec), **by)
 
 
 async def edit(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
@@ -133,18 +123,13 @@ async def approve(served: Controller, by: Any = BOB, name: str = NAME, **fields:
     await control(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, **fields)
 
 
-async def override(
-    served: Controller, by: Any, reason: str, name: str = NAME, **fields: Any
-) -> None:
+async def override(served: Controller, by: Any, reason: str, name: str = NAME, **fields: Any) -> None:
     await control(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, name, reason=reason, **fields)
 
 
 async def offer(served: Controller, domain: str, artifact: str, version: str, digit: str) -> None:
     spec = artifact_pb2.ArtifactSpec(
-        kind=supply_chain_pb2.ARTIFACT_KIND_PACKAGE,
-        component="app",
-        version=version,
-        digest=f"sha256:{digit * 64}",
+        kind=supply_chain_pb2.ARTIFACT_KIND_PACKAGE, component="app", version=version, digest=f"sha256:{digit * 64}"
     )
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=artifact, spec=spec)
     await served.stub.CreateArtifact(request, **ADMIN)

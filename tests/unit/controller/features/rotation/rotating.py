@@ -87,9 +87,7 @@ class Tree:
 
         await until(are_listed, f"the stragglers {expected}")
 
-    async def add_node(
-        self, domain: str, node: str, *, follows: bool = True
-    ) -> tuple[Credentials, SigningKey]:
+    async def add_node(self, domain: str, node: str, *, follows: bool = True) -> tuple[Credentials, SigningKey]:
         """Records what a controller knows of a node that was connected once. Returns its certificate and its key."""
         creation = node_pb2.CreateNodeRequest(domain=domain, node_id=node)
         await asyncio.to_thread(self.operator.call, creation, domain)
@@ -126,13 +124,9 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     try:
         for plan in PLANS:
             if plan.parent:
-                await asyncio.to_thread(
-                    tree.operator.call, federation.registration(plan.domain), plan.parent
-                )
+                await asyncio.to_thread(tree.operator.call, federation.registration(plan.domain), plan.parent)
             await tree.start(plan.domain)
-        await until(
-            lambda: read_domain_trust(tree.hosts[ROOT].replica.state, ZONE), "the zone at the root"
-        )
+        await until(lambda: read_domain_trust(tree.hosts[ROOT].replica.state, ZONE), "the zone at the root")
         yield tree
     finally:
         for domain in reversed(list(tree.hosts)):

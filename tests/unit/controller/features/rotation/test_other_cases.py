@@ -65,9 +65,7 @@ async def test_offline_root_ca_signs_through_files(tree: Tree, tmp_path: Path) -
     assert key_in(signed) in map(compute_certificate_key_hash, tree.credentials(ZONE).ca_chain)
 
 
-async def test_controller_without_a_ca_gets_its_certificate_manually(
-    tree: Tree, tmp_path: Path
-) -> None:
+async def test_controller_without_a_ca_gets_its_certificate_manually(tree: Tree, tmp_path: Path) -> None:
     await tree.stop(ZONE)
     config, signed = tree.federation.config_path(ZONE), tmp_path / "signed"
     unneeded = r"(?m)^(\[ca]\ndirectory = .*|enrollment_address = .*)$"
@@ -90,17 +88,13 @@ async def test_node_that_missed_a_rotation_still_receives_its_wipe_order(tree: T
     own, _ = await tree.add_node(ZONE, "lost")
     await rotate(tree, ZONE)
     transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
-    request = node_pb2.TransitionNodeRequest(
-        name="nodes/lost", transition=transition, reason="lost"
-    )
+    request = node_pb2.TransitionNodeRequest(name="nodes/lost", transition=transition, reason="lost")
     await to_thread(tree.operator.call, request, ZONE)
     _, domain = await fetch_wipe_order([tree.federation.enrollment_address(ZONE)], own)
     assert domain == ZONE
 
 
-async def test_parent_restored_to_before_a_rotation_learns_of_it_from_a_bundle(
-    tree: Tree, tmp_path: Path
-) -> None:
+async def test_parent_restored_to_before_a_rotation_learns_of_it_from_a_bundle(tree: Tree, tmp_path: Path) -> None:
     backup, stick, child = tmp_path / "global.tar", tmp_path / "stick", f"{REGION}-control"
     data_dir = tree.hosts[ROOT].config.controller.data_dir
     await run(tree, "backup", "create", "--out", backup, at=ROOT)

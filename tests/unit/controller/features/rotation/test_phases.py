@@ -58,9 +58,7 @@ class RootDomain:
 
 
 @given(st.lists(st.sampled_from(ACTIONS), max_size=14))
-def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(
-    actions: list[RotationStep | str],
-) -> None:
+def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(actions: list[RotationStep | str]) -> None:
     domain, has_lost_a_root = RootDomain(), False
     for action in actions:
         before = domain.trust
@@ -70,10 +68,7 @@ def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(
         trust = domain.trust
         assert 0 < len(trust.certificates) <= MAX_CAS
         assert before.withdrawn.keys() <= trust.withdrawn.keys()
-        known = {
-            *map(compute_certificate_key_hash, (*trust.certificates, *trust.roots)),
-            *trust.withdrawn,
-        }
+        known = {*map(compute_certificate_key_hash, (*trust.certificates, *trust.roots)), *trust.withdrawn}
         assert set(map(compute_certificate_key_hash, before.certificates)) <= known
         if trust.roots:
             assert find_issuer(trust.certificates[0], trust.roots)

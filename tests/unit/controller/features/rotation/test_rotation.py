@@ -72,9 +72,7 @@ async def until_refused(person: Operator, at: str) -> None:
     await until(lambda: to_thread(is_refused), f"the old certificate refused at {at}")
 
 
-async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_everywhere(
-    tree: Tree,
-) -> None:
+async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_everywhere(tree: Tree) -> None:
     operator, before = tree.operator, keys_above(tree.credentials(ZONE))
     thief = Operator(tree.federation, ROOT, "never-seen")
     for domain in (REGION, ROOT):
@@ -114,9 +112,7 @@ async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:
     assert keys_above(tree.credentials(ZONE))[0] != before[0]
 
 
-async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that_cannot_rotate(
-    tree: Tree,
-) -> None:
+async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that_cannot_rotate(tree: Tree) -> None:
     operator = tree.operator
     away, agent_key = await tree.add_node(REGION, "away")
     await tree.add_node(REGION, "earlier", follows=False)
@@ -153,16 +149,9 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
     assert getattr(issued, "roots", None) == only
     key = new_tls_key()
     request = join_pb2.JoinControllerRequest(
-        token=for_child.secret,
-        request=new_csr(key),
-        signing_key=Ed25519Signer.generate().public_key,
+        token=for_child.secret, request=new_csr(key), signing_key=Ed25519Signer.generate().public_key
     )
-    assert (
-        verify_grant(parse_grant(await request_child_grant(for_child, request, 0)), for_child, key)[
-            1
-        ]
-        == only
-    )
+    assert verify_grant(parse_grant(await request_child_grant(for_child, request, 0)), for_child, key)[1] == only
     # So does a replica that joins by files.
     region = tree.hosts[REGION]
     assert region.issuer is not None
@@ -174,9 +163,7 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
         check_origin(region.issuer.current_ca(), {}, for_child)
 
 
-async def test_switch_waits_for_a_zone_that_disconnected_before_signing(
-    tree: Tree,
-) -> None:
+async def test_switch_waits_for_a_zone_that_disconnected_before_signing(tree: Tree) -> None:
     await to_thread(tree.operator.call, StartRotationRequest(domain=ROOT))
     await tree.until_stragglers(ROOT, {f"ca:{ROOT}": MANUAL})
     await tree.stop(ZONE)
@@ -252,9 +239,7 @@ async def test_compromised_ca_is_no_longer_trusted(tree: Tree, clock: Clock) -> 
     back = AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK)
     assert "cannot roll back" in (await refusal(operator.call, back)).message
     await to_thread(operator.advance, ZONE, SWITCH)
-    await tree.until_stragglers(
-        ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL, "user:operator": MANUAL}
-    )
+    await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL, "user:operator": MANUAL})
     await to_thread(thief.follow)
     await until_refused(thief, ZONE)
     await to_thread(operator.advance, ZONE, FINISH)
@@ -264,18 +249,14 @@ async def test_compromised_ca_is_no_longer_trusted(tree: Tree, clock: Clock) -> 
     key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
     relay = stolen.issue(key.public_key(), Kind.RELAY, "honest", datetime.now(UTC))
     with pytest.raises(JoinRejected, match="not pinned for relay:honest"):
-        await recovered(
-            tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key
-        )
+        await recovered(tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key)
     addresses, pinned = [tree.federation.enrollment_address(ZONE)], PinnedRoots(roots=honest.roots)
     with pytest.raises(JoinRejected, match="JOIN_TOKEN_REVOKED"):
         await enroll(addresses, pinned, ".".join(made.secret.split(".")[:3]), "n9", new_tls_key())
     await recovered(tree, honest, honest_key)
 
 
-async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(
-    tree: Tree, clock: Clock
-) -> None:
+async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(tree: Tree, clock: Clock) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     since = StartRotationRequest().compromise_time
     honest, honest_key = await tree.add_node(ZONE, "honest")

@@ -31,15 +31,7 @@ from souverix.trust.succession import is_bundle_installed
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import StartRotationRequest
-from tests.unit.controller.features.rotation.rotating import (
-    REGION,
-    WHO_AM_I,
-    ZONE,
-    Tree,
-    recovered,
-    refusal,
-    tree_in,
-)
+from tests.unit.controller.features.rotation.rotating import REGION, WHO_AM_I, ZONE, Tree, recovered, refusal, tree_in
 from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
@@ -69,18 +61,13 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) 
         connect = sync_pb2_grpc.SyncServiceStub(channel).Connect
         earlier = connect()
         await until(
-            lambda: (
-                fingerprint(leaf) in [c.fingerprint for c in authenticator.get_active_clients()]
-            ),
+            lambda: fingerprint(leaf) in [c.fingerprint for c in authenticator.get_active_clients()],
             "the thief's session",
         )
         await to_thread(tree.operator.start, ZONE, compromise_time=since)
         copied = create_proof(signer, fingerprint(real.leaf))
         by_own_key = create_proof(Ed25519Signer.generate(), fingerprint(leaf))
-        for call in (
-            earlier,
-            *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key)),
-        ):
+        for call in (earlier, *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key))):
             assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
             assert "sync links authenticated with its signing key" in await call.details()
 
@@ -90,18 +77,14 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) 
     await to_thread(tree.operator.advance, ZONE, FINISH)
 
 
-async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_controller(
-    tree: Tree,
-) -> None:
+async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_controller(tree: Tree) -> None:
     await tree.stop(ZONE)
     await to_thread(tree.operator.start, ZONE)
     region = tree.hosts[REGION].replica
     trust = read_domain_trust(region.state, ZONE)
     assert trust is not None
     report = TrustReport()
-    progress = report.rotations.add(
-        id=trust.rotation.id, phase=trust.rotation.phase, request=new_csr(new_tls_key())
-    )
+    progress = report.rotations.add(id=trust.rotation.id, phase=trust.rotation.phase, request=new_csr(new_tls_key()))
 
     def by_another(proposal: Proposal) -> bytes:
         proposal.write(*report_key(ZONE), report, principal="user:mallory")
@@ -123,9 +106,7 @@ async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_contr
     await tree.hosts[ZONE].replica.journal().submit(by_a_taken_one)
 
 
-async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(
-    tree: Tree,
-) -> None:
+async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(tree: Tree) -> None:
     operator, bob = tree.operator, Operator(tree.federation, ZONE)
     old, agent_key = await tree.add_node(ZONE, "away")
     addresses = [tree.federation.enrollment_address(ZONE)]
@@ -161,14 +142,10 @@ async def test_user_can_renew_before_the_controller_switches_its_certificate(
     name = tree.federation.certificates.server_name(ZONE)
     context = Context(server=tree.federation.server(ZONE), tls=str(bob.directory), server_name=name)
     assert issuer is not None
-    monkeypatch.setattr(
-        "controller.pki.renewal.ControllerCertificateRenewer._is_due", lambda _: False
-    )
+    monkeypatch.setattr("controller.pki.renewal.ControllerCertificateRenewer._is_due", lambda _: False)
     await to_thread(tree.operator.start, ZONE)
     await to_thread(tree.operator.advance, ZONE, SWITCH)
-    await until(
-        lambda: issuer.has_ca_changed_since(tree.credentials(ZONE).leaf), "the new authority"
-    )
+    await until(lambda: issuer.has_ca_changed_since(tree.credentials(ZONE).leaf), "the new authority")
     await to_thread(create_renewer(context).renew)
     notes: list[str] = []
     await to_thread(create_renewer(context).apply_ca_rotations, notes.append)

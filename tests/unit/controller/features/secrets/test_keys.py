@@ -15,12 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet.replacement import write_replacement
-from controller.fleet.secret_keys import (
-    count_exclusions,
-    get_current_secret_key,
-    published_key,
-    wrapped_key,
-)
+from controller.fleet.secret_keys import count_exclusions, get_current_secret_key, published_key, wrapped_key
 from controller.pki.domain_keys import DomainKeys
 from controller.pki.key_store import KeyStore
 from controller.pki.secret_delivery import SecretDelivery
@@ -55,12 +50,8 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 
 
 async def key_of(place: Controller, domain: str) -> secret_pb2.SecretKey:
-    await place.stub.RequestSecretKey(
-        secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL
-    )
-    key: secret_pb2.SecretKey = await until(
-        lambda: get_current_secret_key(place.state, domain), f"the key of {domain}"
-    )
+    await place.stub.RequestSecretKey(secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL)
+    key: secret_pb2.SecretKey = await until(lambda: get_current_secret_key(place.state, domain), f"the key of {domain}")
     return key
 
 
@@ -70,22 +61,14 @@ def has(place: Controller, key: secret_pb2.SecretKey) -> bool:
 
 
 def secret_for(key: secret_pb2.SecretKey) -> str:
-    return encrypt_secret(
-        VALUE, X25519PublicKey.from_public_bytes(key.key.public_key), ("password",), key.name
-    )
+    return encrypt_secret(VALUE, X25519PublicKey.from_public_bytes(key.key.public_key), ("password",), key.name)
 
 
-def sent(
-    place: Controller, domain: str, text: str, field: str = "password"
-) -> action_pb2.ResolvedConfig:
+def sent(place: Controller, domain: str, text: str, field: str = "password") -> action_pb2.ResolvedConfig:
     apply = action_pb2.ResolvedConfig()
     apply.components["db"].document.update({field: text})
-    link: Any = SimpleNamespace(
-        domain=domain, encryption_key=NODE_KEY.public_key().public_bytes_raw()
-    )
-    SecretDelivery(
-        place.replica.keys.store, place.replica.state, place.replica.config.controller
-    ).add_to(apply, link)
+    link: Any = SimpleNamespace(domain=domain, encryption_key=NODE_KEY.public_key().public_bytes_raw())
+    SecretDelivery(place.replica.keys.store, place.replica.state, place.replica.config.controller).add_to(apply, link)
     return apply
 
 
@@ -115,12 +98,7 @@ async def test_key_is_created_on_request_and_distributed_only_downstream(tree: T
 async def test_two_domains_of_one_controller_do_not_share_secrets(tree: Tree) -> None:
     zone = tree["zone"]
     for tenant in ("t1", "t2"):
-        await call(
-            zone,
-            "CreateDomain",
-            domain_id=tenant,
-            spec={"parent": "zone", "kind": "DOMAIN_KIND_TENANT"},
-        )
+        await call(zone, "CreateDomain", domain_id=tenant, spec={"parent": "zone", "kind": "DOMAIN_KIND_TENANT"})
     key, other = await key_of(zone, "t1"), await key_of(zone, "t2")
     text = secret_for(key)
     assert received(zone, "t1", text) == VALUE
@@ -144,9 +122,7 @@ async def test_revoked_controller_gets_no_new_keys_and_a_late_joiner_gets_all(tr
     assert wrapped_key("zone", new.name).read(root.state) is None
 
 
-async def test_keys_are_never_wrapped_for_an_unauthenticated_key(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_keys_are_never_wrapped_for_an_unauthenticated_key(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     root, region = tree["global"], tree["a"]
     forged, key = await key_of(root, "zone"), await key_of(root, "a")
     await until(lambda: has(tree["zone"], key))
@@ -158,22 +134,15 @@ async def test_keys_are_never_wrapped_for_an_unauthenticated_key(
         monkeypatch.context() as patch,
         pytest.raises(CertificateRejected, match="no accompanying certificate"),
     ):
-        patch.setattr(
-            region.replica, "credentials", SimpleNamespace(current=SimpleNamespace(roots=()))
-        )
-        patch.setattr(
-            "controller.features.secrets.reconciler.wrapped_key",
-            lambda *_: wrapped_key("zone", "absent"),
-        )
+        patch.setattr(region.replica, "credentials", SimpleNamespace(current=SimpleNamespace(roots=())))
+        patch.setattr("controller.features.secrets.reconciler.wrapped_key", lambda *_: wrapped_key("zone", "absent"))
         await reconciler.reconcile("zone")
 
     forged.controller_key = (await key_of(root, "global")).controller_key
     await root.write(published_key("zone"), forged)
     await until(lambda: published_key("zone").read(region.state) == forged)
     assert await reconciler.reconcile("zone") is None
-    assert (
-        wrapped_key("zone", key.name).require(region.state).controller_key != forged.controller_key
-    )
+    assert wrapped_key("zone", key.name).require(region.state).controller_key != forged.controller_key
 
 
 async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(tree: Tree) -> None:
@@ -200,9 +169,7 @@ async def test_keys_survive_an_authority_transfer(tree: Tree) -> None:
     assert await key_of(root, "zone") == own
 
 
-async def test_controller_that_lost_its_seed_gets_upstream_keys_again(
-    tree: Tree,
-) -> None:
+async def test_controller_that_lost_its_seed_gets_upstream_keys_again(tree: Tree) -> None:
     root, region = tree["global"], tree["a"]
     above, lost = await key_of(root, "global"), await key_of(root, "a")
     await until(lambda: has(region, above) and has(tree["zone"], lost))
@@ -275,9 +242,7 @@ async def test_secret_that_no_node_could_decrypt_is_rejected(tree: Tree) -> None
     await call(root, "CreatePolicy", domain="global", **writes["CreatePolicy"])
 
 
-async def test_new_ca_certifies_the_same_key_again(
-    tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_new_ca_certifies_the_same_key_again(tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     region = tree["b"]
     name = (await key_of(region, "b")).name
     for directory in ("first", "second"):

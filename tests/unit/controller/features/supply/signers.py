@@ -12,11 +12,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    PublicFormat,
-    load_pem_private_key,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 from securesystemslib.dsse import Envelope
 from securesystemslib.signer._crypto_signer import CryptoSigner
@@ -97,13 +93,9 @@ def spec(*envelopes: artifact_pb2.SignedEnvelope, **fields: Any) -> artifact_pb2
     )
 
 
-def trusted(
-    signer: CryptoSigner, *uses: Any, name: str = "build-system", **fields: Any
-) -> artifact_pb2.TrustedSigner:
+def trusted(signer: CryptoSigner, *uses: Any, name: str = "build-system", **fields: Any) -> artifact_pb2.TrustedSigner:
     """An entry of a policy for a signer's key."""
-    return artifact_pb2.TrustedSigner(
-        name=name, public_key_pem=public_pem(signer), uses=uses, **fields
-    )
+    return artifact_pb2.TrustedSigner(name=name, public_key_pem=public_pem(signer), uses=uses, **fields)
 
 
 class Authority:
@@ -122,9 +114,7 @@ class Authority:
             name, self.key.public_key(), above or self, name, ca=True, path_length=path_length
         )
 
-    def issue(
-        self, name: str, key: Any, *, until_ms: int = NOW_MS + 30 * DAY_MS
-    ) -> x509.Certificate:
+    def issue(self, name: str, key: Any, *, until_ms: int = NOW_MS + 30 * DAY_MS) -> x509.Certificate:
         """A certificate for a signer."""
         issuer = self.certificate.subject.rfc4514_string().removeprefix("CN=")
         return _certificate(name, key, self, issuer, ca=False, until_ms=until_ms)

@@ -20,13 +20,10 @@ VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
 UNVERIFIABLE = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
 
 
-async def verify_controller(
-    root: Controller, *signers: artifact_pb2.TrustedSigner, **fields: Any
-) -> Any:
+async def verify_controller(root: Controller, *signers: artifact_pb2.TrustedSigner, **fields: Any) -> Any:
     request = artifact_pb2.UpdateSupplyPolicyRequest(
         policy=artifact_pb2.SupplyPolicy(
-            name="domains/global/supply-policy",
-            spec=artifact_pb2.SupplyPolicySpec(signers=signers, **fields),
+            name="domains/global/supply-policy", spec=artifact_pb2.SupplyPolicySpec(signers=signers, **fields)
         ),
         update_mask=FieldMask(paths=["spec"]),
     )
@@ -36,9 +33,7 @@ async def verify_controller(
 async def create(
     root: Controller, declared: artifact_pb2.ArtifactSpec, id_: str = "rempart-1-4-7", **fields: Any
 ) -> Any:
-    request = artifact_pb2.CreateArtifactRequest(
-        domain="global", artifact_id=id_, spec=declared, **fields
-    )
+    request = artifact_pb2.CreateArtifactRequest(domain="global", artifact_id=id_, spec=declared, **fields)
     return (await root.stub.CreateArtifact(request)).artifact
 
 
@@ -63,17 +58,12 @@ def pieces(data: bytes, size: int = 1000) -> Iterator[artifact_pb2.UploadSbomReq
 
 
 def bom(count: int = 3) -> bytes:
-    components = [
-        {"type": "library", "name": f"c{n}", "purl": f"pkg:deb/debian/c{n}@1.{n}"}
-        for n in range(count)
-    ]
+    components = [{"type": "library", "name": f"c{n}", "purl": f"pkg:deb/debian/c{n}@1.{n}"} for n in range(count)]
     document = {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}
     return json.dumps(document).encode()
 
 
-async def report(
-    root: Controller, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True
-) -> str:
+async def report(root: Controller, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True) -> str:
     """A node of the root's domain with an SBOM, as a report of its agent leaves it."""
     inventory = observation_pb2.Inventory(hostname=f"{node}-{sequence}")
     inventory.observe_time.FromMilliseconds(NOW_MS + sequence)
@@ -84,9 +74,7 @@ async def report(
         if held:
             await root.host.blobs.put(digest, document, "global")
     if sequence == 1:
-        request = node_pb2.CreateNodeRequest(
-            domain="global", node_id=node, spec=node_pb2.NodeSpec()
-        )
+        request = node_pb2.CreateNodeRequest(domain="global", node_id=node, spec=node_pb2.NodeSpec())
         await root.stub.CreateNode(request)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}")

@@ -15,14 +15,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ARTIFACT,
-    ARTIFACT_VERDICT,
-    EXISTENCE,
-    INVENTORY,
-    SUPPLY_POLICY,
-)
+from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, EXISTENCE, INVENTORY, SUPPLY_POLICY
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
@@ -54,14 +47,10 @@ REMPART = "souverix-rempart"
 
 
 def wanting(version: str, component: str = REMPART) -> node_pb2.DesiredState:
-    return node_pb2.DesiredState(
-        components={component: node_pb2.ComponentSpec(target_version=version)}
-    )
+    return node_pb2.DesiredState(components={component: node_pb2.ComponentSpec(target_version=version)})
 
 
-async def create_node(
-    root: Controller, node: str, version: str = "", component: str = REMPART
-) -> Any:
+async def create_node(root: Controller, node: str, version: str = "", component: str = REMPART) -> Any:
     request = node_pb2.CreateNodeRequest(domain="global", node_id=node)
     if version:
         request.desired_state.CopyFrom(wanting(version, component))
@@ -69,9 +58,7 @@ async def create_node(
 
 
 async def desire(root: Controller, node: str, version: str) -> Any:
-    request = node_pb2.UpdateNodeRequest(
-        node=node_pb2.Node(name=f"nodes/{node}", desired_state=wanting(version))
-    )
+    request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/{node}", desired_state=wanting(version)))
     return await root.stub.UpdateNode(request)
 
 
@@ -81,9 +68,7 @@ async def effective_of(root: Controller, node: str) -> node_pb2.EffectiveDesired
     return effective
 
 
-async def test_closed_gate_admits_verified_versions_only(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_closed_gate_admits_verified_versions_only(root: Controller, builder: CryptoSigner) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await create(root, spec(enveloped(builder, provenance())))
@@ -104,15 +89,10 @@ async def test_closed_gate_admits_verified_versions_only(
         (create_node(root, "n2", "1.4.7", "souverix-coeur"), "no artifact is registered for"),
     ):
         code, info, message = await refusal(call)
-        assert (code, info.reason) == (
-            grpc.StatusCode.FAILED_PRECONDITION,
-            "VERSION_NOT_VERIFIED",
-        )
+        assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "VERSION_NOT_VERIFIED")
         assert words in message
     policy = policy_pb2.CreatePolicyRequest(
-        domain="global",
-        policy_id="p1",
-        spec=policy_pb2.PolicySpec(components=wanting("9.9").components),
+        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(components=wanting("9.9").components)
     )
     _, info, _ = await refusal(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
@@ -120,33 +100,23 @@ async def test_closed_gate_admits_verified_versions_only(
     policy.spec.components["agent"].target_version = "1.4.7"
     _, info, _ = await refusal(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
-    batch = node_pb2.BatchUpdateNodesRequest(
-        items=[{"node": {"name": "nodes/n1", "desired_state": wanting("9.9")}}]
-    )
+    batch = node_pb2.BatchUpdateNodesRequest(items=[{"node": {"name": "nodes/n1", "desired_state": wanting("9.9")}}])
     statuses = (await root.stub.BatchUpdateNodes(batch)).results
     assert "no artifact is registered for" in statuses[0].status.message
 
 
-async def test_closed_gate_rejects_a_rollout_of_an_unverified_version(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_closed_gate_rejects_a_rollout_of_an_unverified_version(root: Controller, builder: CryptoSigner) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     _, info, _ = await refusal(start(root, target=wanting("6.6").components))
     assert info.reason == "VERSION_NOT_VERIFIED"
 
 
-@pytest.mark.parametrize(
-    "mode", [artifact_pb2.ENFORCEMENT_MODE_OFF, artifact_pb2.ENFORCEMENT_MODE_WARN]
-)
-async def test_open_gate_admits_everything(
-    root: Controller, mode: artifact_pb2.EnforcementMode
-) -> None:
+@pytest.mark.parametrize("mode", [artifact_pb2.ENFORCEMENT_MODE_OFF, artifact_pb2.ENFORCEMENT_MODE_WARN])
+async def test_open_gate_admits_everything(root: Controller, mode: artifact_pb2.EnforcementMode) -> None:
     await verify_controller(root, enforcement=mode)
     await create_node(root, "n1", "9.9")
-    assert (await effective_of(root, "n1")).desired_state.components[
-        REMPART
-    ].target_version == "9.9"
+    assert (await effective_of(root, "n1")).desired_state.components[REMPART].target_version == "9.9"
 
 
 async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_effect(
@@ -184,21 +154,15 @@ async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_ef
     )
 
 
-async def test_disconnected_zone_uses_the_verdicts_of_its_region(
-    tmp_path: Any, builder: CryptoSigner
-) -> None:
-    autonomy = authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
-    )
+async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, builder: CryptoSigner) -> None:
+    autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
     async with zone_served(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
         believed = artifact_pb2.SupplyPolicySpec(
             enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE,
             signers=[trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)],
         )
         declared = spec(enveloped(builder, provenance()))
-        digest = (
-            "sha256:" + hashlib.sha256(declared.SerializeToString(deterministic=True)).hexdigest()
-        )
+        digest = "sha256:" + hashlib.sha256(declared.SerializeToString(deterministic=True)).hexdigest()
 
         def write(aspect: Aspect, subject: str, body: Any) -> None:
             parent.submit(lambda p: p.write("global", subject, aspect, body, principal="user:t"))
@@ -207,15 +171,10 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(
         write(EXISTENCE, "artifacts/r", facts_pb2.Existence(exists=True))
         write(ARTIFACT, "artifacts/r", declared)
         await hand_over(parent, zone)
-        request = node_pb2.CreateNodeRequest(
-            domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec()
-        )
+        request = node_pb2.CreateNodeRequest(domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec())
         request.desired_state.CopyFrom(wanting("1.4.7"))
         _, info, message = await refusal(zone.stub.CreateNode(request))
-        assert (info.reason, "has not been verified yet" in message) == (
-            "VERSION_NOT_VERIFIED",
-            True,
-        )
+        assert (info.reason, "has not been verified yet" in message) == ("VERSION_NOT_VERIFIED", True)
 
         verdict = artifact_pb2.ArtifactVerdict(
             state=VERIFIED,
@@ -229,15 +188,10 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(
 
         stricter = artifact_pb2.SupplyPolicySpec(requirements=[artifact_pb2.REQUIREMENT_SBOM])
         await zone.stub.UpdateSupplyPolicy(
-            artifact_pb2.UpdateSupplyPolicyRequest(
-                policy={"name": "domains/edge-a1/supply-policy", "spec": stricter}
-            )
+            artifact_pb2.UpdateSupplyPolicyRequest(policy={"name": "domains/edge-a1/supply-policy", "spec": stricter})
         )
         node = (await zone.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
-        assert (
-            "is not VERIFIED under the supply policy of edge-a1"
-            in node.effective_desired_state.held_back[0].reason
-        )
+        assert "is not VERIFIED under the supply policy of edge-a1" in node.effective_desired_state.held_back[0].reason
 
 
 async def run_version(root: Controller, node: str, version: str) -> None:
@@ -249,9 +203,7 @@ async def run_version(root: Controller, node: str, version: str) -> None:
 
 
 async def violations(root: Controller) -> list[Any]:
-    request = attention_pb2.ListAttentionItemsRequest(
-        kinds=[attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION]
-    )
+    request = attention_pb2.ListAttentionItemsRequest(kinds=[attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION])
     return list((await root.stub.ListAttentionItems(request)).items)
 
 
@@ -293,9 +245,7 @@ async def test_firmware_is_shown_with_its_signature_chain(root: Controller) -> N
     key = ec.generate_private_key(ec.SECP256R1())
     leaf = factory.issue("line-1", key.public_key(), until_ms=now_ms + DAY_MS)
     believed = artifact_pb2.TrustedSigner(
-        name="factory-ca",
-        root_certificate_pem=factory.pem,
-        uses=[artifact_pb2.SIGNER_USE_PAYLOAD],
+        name="factory-ca", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PAYLOAD]
     )
     await verify_controller(root, believed)
     firmware = spec(
@@ -309,14 +259,10 @@ async def test_firmware_is_shown_with_its_signature_chain(root: Controller) -> N
     assert artifact.verdict.state == VERIFIED
     hardware = supply_chain_pb2.HardwareIdentity(model="gw-100", firmware_baseline="2.1.0")
     await root.stub.CreateNode(
-        node_pb2.CreateNodeRequest(
-            domain="global", node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware)
-        )
+        node_pb2.CreateNodeRequest(domain="global", node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware))
     )
     seen = observation_pb2.Inventory(firmware_version="2.1.3")
-    await root.replica.journal().submit(
-        lambda p: p.write("global", "nodes/n1", INVENTORY, seen, principal="node:n1")
-    )
+    await root.replica.journal().submit(lambda p: p.write("global", "nodes/n1", INVENTORY, seen, principal="node:n1"))
 
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
 

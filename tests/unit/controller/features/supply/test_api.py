@@ -50,26 +50,18 @@ from tools.lab.waiting import DEADLINE_S
 async def test_created_artifact_is_verified_and_its_verdict_is_recorded(
     root: Controller, builder: CryptoSigner
 ) -> None:
-    await verify_controller(
-        root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2)
-    )
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2))
 
     artifact = await create(root, spec(enveloped(builder, provenance())))
 
     assert (artifact.name, artifact.domain) == (NAME, "global")
     verdict = artifact.verdict
-    assert (verdict.state, verdict.verifier, artifact.verdict_stale) == (
-        VERIFIED,
-        "global-control",
-        False,
-    )
+    assert (verdict.state, verdict.verifier, artifact.verdict_stale) == (VERIFIED, "global-control", False)
     assert json.loads(verdict.summary)["payloadType"] == "application/vnd.in-toto+json"
     assert (await get(root)) == artifact
 
 
-async def test_trust_change_triggers_reverification(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_trust_change_triggers_reverification(root: Controller, builder: CryptoSigner) -> None:
     artifact = await create(root, spec(enveloped(builder, provenance())))
     assert artifact.verdict.state == UNVERIFIABLE
 
@@ -82,9 +74,7 @@ async def test_trust_change_triggers_reverification(
     assert (worse.etag, worse.verdict.summary) == (artifact.etag, b"")
 
 
-async def test_changing_only_the_gate_preserves_verdicts(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_changing_only_the_gate_preserves_verdicts(root: Controller, builder: CryptoSigner) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     before = await verify_controller(root, entry)
     artifact = await create(root, spec(enveloped(builder, provenance())))
@@ -113,14 +103,9 @@ async def test_changed_artifact_is_reverified(root: Controller, builder: CryptoS
 async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec())
-    request = artifact_pb2.AttachEnvelopeRequest(
-        name=NAME, envelope=enveloped(builder, provenance()), etag=old.etag
-    )
+    request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=enveloped(builder, provenance()), etag=old.etag)
     new = (await root.stub.AttachEnvelope(request)).artifact
-    assert (old.verdict.state, new.verdict.state) == (
-        artifact_pb2.VERIFICATION_STATE_UNSIGNED,
-        VERIFIED,
-    )
+    assert (old.verdict.state, new.verdict.state) == (artifact_pb2.VERIFICATION_STATE_UNSIGNED, VERIFIED)
     code, _, _ = await refusal(root.stub.AttachEnvelope(request))
     assert code is grpc.StatusCode.ABORTED
     request.etag = ""
@@ -128,14 +113,10 @@ async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_missing_certificates_can_be_added_to_an_envelope(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_missing_certificates_can_be_added_to_an_envelope(root: Controller, builder: CryptoSigner) -> None:
     factory = Authority("factory-ca", now_ms=time.time_ns() // 1_000_000)
     entry = artifact_pb2.TrustedSigner(
-        name="factory-ca",
-        root_certificate_pem=factory.pem,
-        uses=[artifact_pb2.SIGNER_USE_PROVENANCE],
+        name="factory-ca", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PROVENANCE]
     )
     await verify_controller(root, entry)
     envelope = enveloped(builder, provenance())
@@ -180,16 +161,12 @@ async def test_verification_error_in_one_artifact_does_not_affect_others(
     assert (await create(root, spec(enveloped(builder, provenance())))).verdict.state == VERIFIED
 
 
-async def test_uploaded_sbom_counts_towards_the_verdict(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_uploaded_sbom_counts_towards_the_verdict(root: Controller, builder: CryptoSigner) -> None:
     data = bom(200)
     uploaded = await root.stub.UploadSbom(pieces(data))
     assert (uploaded.component_count, uploaded.spec_version) == (200, "1.6")
     await verify_controller(
-        root,
-        trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE),
-        requirements=[artifact_pb2.REQUIREMENT_SBOM],
+        root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE), requirements=[artifact_pb2.REQUIREMENT_SBOM]
     )
     about_both = provenance(DIGEST, hashlib.sha256(data).hexdigest())
 
@@ -209,9 +186,7 @@ async def test_uploaded_sbom_counts_towards_the_verdict(
         (bom()[:-1] + b', "extra": 1}', "SBOM_INVALID"),
     ],
 )
-async def test_invalid_sbom_is_rejected_and_not_stored(
-    root: Controller, data: bytes, reason: str
-) -> None:
+async def test_invalid_sbom_is_rejected_and_not_stored(root: Controller, data: bytes, reason: str) -> None:
     code, info, _ = await refusal(root.stub.UploadSbom(pieces(data, 100_000)))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["document_reason"] == reason
@@ -219,9 +194,7 @@ async def test_invalid_sbom_is_rejected_and_not_stored(
     assert await root.host.blobs.missing([digest]) == [digest]
 
 
-async def test_upload_limits_are_enforced(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_upload_limits_are_enforced(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supply_artifacts, "MAX_SBOM_BYTES", 10_000)
     _, _, message = await refusal(root.stub.UploadSbom(pieces(b"[" * 20_000)))
     assert "10000 bytes" in message
@@ -268,10 +241,7 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
         (changed(purl="openssl"), "spec.purl"),
         (changed(envelopes=[envelope]), "spec.envelopes[0].document"),
         (changed(envelopes=[enveloped(builder, provenance())] * 65), "spec.envelopes"),
-        (
-            changed(payload_signature=artifact_pb2.PayloadSignature()),
-            "spec.payload_signature.signature",
-        ),
+        (changed(payload_signature=artifact_pb2.PayloadSignature()), "spec.payload_signature.signature"),
         (changed(sbom={"digest": good.digest}), "spec.sbom.size_bytes"),
         *(
             (changed(measurements=measurements), f"spec.measurements{field}")
@@ -290,25 +260,15 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     for policy, field in (
         (artifact_pb2.SupplyPolicySpec(signers=[trusted(builder)]), "spec.signers[0].uses"),
-        (
-            artifact_pb2.SupplyPolicySpec(signers=[artifact_pb2.TrustedSigner()]),
-            "spec.signers[0].name",
-        ),
+        (artifact_pb2.SupplyPolicySpec(signers=[artifact_pb2.TrustedSigner()]), "spec.signers[0].name"),
         (
             artifact_pb2.SupplyPolicySpec(
-                signers=[
-                    artifact_pb2.TrustedSigner(
-                        name="a", public_key_pem="x", uses=[artifact_pb2.SIGNER_USE_SBOM]
-                    )
-                ]
+                signers=[artifact_pb2.TrustedSigner(name="a", public_key_pem="x", uses=[artifact_pb2.SIGNER_USE_SBOM])]
             ),
             "spec.signers[0]",
         ),
         (artifact_pb2.SupplyPolicySpec(min_slsa_build_level=9), "spec.min_slsa_build_level"),
-        (
-            artifact_pb2.SupplyPolicySpec(requirements=[artifact_pb2.REQUIREMENT_UNSPECIFIED]),
-            "spec.requirements[0]",
-        ),
+        (artifact_pb2.SupplyPolicySpec(requirements=[artifact_pb2.REQUIREMENT_UNSPECIFIED]), "spec.requirements[0]"),
     ):
         request = artifact_pb2.UpdateSupplyPolicyRequest(
             policy={"name": "domains/global/supply-policy", "spec": policy}
@@ -341,12 +301,8 @@ async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controlle
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_zone_can_verify_with_only_the_regions_summary(
-    tmp_path: Any, builder: CryptoSigner
-) -> None:
-    autonomy = authority_pb2.Autonomy(
-        can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
-    )
+async def test_zone_can_verify_with_only_the_regions_summary(tmp_path: Any, builder: CryptoSigner) -> None:
+    autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
     async with zone_served(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
         verdict = artifact_pb2.ArtifactVerdict(
             state=VERIFIED,
@@ -357,9 +313,7 @@ async def test_zone_can_verify_with_only_the_regions_summary(
         uri = "souverix:domains/global/supply-policy"
         summary = sign_summary(spec(), verdict, uri, parent.signer)
         request = artifact_pb2.CreateArtifactRequest(
-            domain="edge-a1",
-            artifact_id="rempart",
-            spec=spec(artifact_pb2.SignedEnvelope(document=summary)),
+            domain="edge-a1", artifact_id="rempart", spec=spec(artifact_pb2.SignedEnvelope(document=summary))
         )
 
         artifact = (await zone.stub.CreateArtifact(request)).artifact
@@ -367,23 +321,15 @@ async def test_zone_can_verify_with_only_the_regions_summary(
         assert artifact.verdict.state == VERIFIED
         assert artifact.verdict.findings[0].signer == parent.name
 
-        believed = artifact_pb2.SupplyPolicySpec(
-            signers=[trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)]
-        )
-        parent.submit(
-            lambda p: p.write(
-                "global", "domains/global", SUPPLY_POLICY, believed, principal="user:test"
-            )
-        )
+        believed = artifact_pb2.SupplyPolicySpec(signers=[trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)])
+        parent.submit(lambda p: p.write("global", "domains/global", SUPPLY_POLICY, believed, principal="user:test"))
         await hand_over(parent, zone)
         name = artifact_pb2.VerifyArtifactRequest(name=artifact.name)
         later = (await zone.stub.VerifyArtifact(name)).verdict
         assert later.findings[0].reason == "SUMMARY_OUTDATED"
 
 
-async def test_a_large_envelope_is_attached_as_a_blob(
-    root: Controller, builder: CryptoSigner
-) -> None:
+async def test_a_large_envelope_is_attached_as_a_blob(root: Controller, builder: CryptoSigner) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     await create(root, spec())
     document = enveloped(builder, provenance() + b" " * 150_000).document

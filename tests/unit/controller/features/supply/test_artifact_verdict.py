@@ -83,10 +83,7 @@ def test_provenance_from_a_trusted_builder_verifies(signer: CryptoSigner) -> Non
     found = verify_artifact(spec(enveloped(signer, provenance())), believed, None, NOW_MS)
 
     assert (found.state, found.slsa_build_level, found.expire_ms) == (VERIFIED, 3, None)
-    assert found.fulfilled == {
-        artifact_pb2.REQUIREMENT_SIGNATURE,
-        artifact_pb2.REQUIREMENT_PROVENANCE,
-    }
+    assert found.fulfilled == {artifact_pb2.REQUIREMENT_SIGNATURE, artifact_pb2.REQUIREMENT_PROVENANCE}
     assert found.findings[0].signer == "build-system"
 
 
@@ -146,10 +143,7 @@ def test_verdict_expires_with_its_signer(builder: CryptoSigner) -> None:
 
 def test_requirements_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
     entry = trusted(builder, *ALL_USES, slsa_build_level=2)
-    demanded = BASE_REQUIREMENTS | {
-        artifact_pb2.REQUIREMENT_PROVENANCE,
-        artifact_pb2.REQUIREMENT_SBOM,
-    }
+    demanded = BASE_REQUIREMENTS | {artifact_pb2.REQUIREMENT_PROVENANCE, artifact_pb2.REQUIREMENT_SBOM}
     strict = trust(entry, requirements=demanded, min_slsa_build_level=3)
 
     found = verify_artifact(spec(enveloped(builder, provenance())), strict, None, NOW_MS)
@@ -160,9 +154,7 @@ def test_requirements_beyond_a_signature_must_be_met(builder: CryptoSigner) -> N
 
 
 @pytest.mark.parametrize("way", ["reference", "bom", "subject"])
-def test_sbom_is_verified_by_a_statement_that_references_it(
-    builder: CryptoSigner, way: str
-) -> None:
+def test_sbom_is_verified_by_a_statement_that_references_it(builder: CryptoSigner, way: str) -> None:
     payload = {
         "reference": statement(
             "https://in-toto.io/attestation/reference/v0.1",
@@ -187,18 +179,10 @@ def test_mismatched_sbom_fails_verification(builder: CryptoSigner) -> None:
     believed = trust(trusted(builder, *ALL_USES))
     other = statement("https://cyclonedx.org/bom", {"bomFormat": "CycloneDX"}, DIGEST)
     held = verify_artifact(
-        spec(enveloped(builder, other), sbom=BOM_REFERENCE),
-        believed,
-        {BOM_REFERENCE.digest: BOM},
-        NOW_MS,
+        spec(enveloped(builder, other), sbom=BOM_REFERENCE), believed, {BOM_REFERENCE.digest: BOM}, NOW_MS
     )
-    assert (held.state, reasons(held)) == (
-        FAILED,
-        ["VALID", "SBOM_MISMATCH", "REQUIREMENT_MISSING"],
-    )
-    changed = verify_artifact(
-        spec(sbom=BOM_REFERENCE), believed, {BOM_REFERENCE.digest: BOM + b" "}, NOW_MS
-    )
+    assert (held.state, reasons(held)) == (FAILED, ["VALID", "SBOM_MISMATCH", "REQUIREMENT_MISSING"])
+    changed = verify_artifact(spec(sbom=BOM_REFERENCE), believed, {BOM_REFERENCE.digest: BOM + b" "}, NOW_MS)
     assert (changed.state, reasons(changed)[0]) == (FAILED, "SBOM_MISMATCH")
 
 
@@ -208,10 +192,7 @@ def test_invalid_sbom_is_treated_as_missing(builder: CryptoSigner) -> None:
     reference = observation_pb2.BlobRef(digest=f"sha256:{digest}", size_bytes=len(data))
     envelope = enveloped(builder, provenance(DIGEST, digest))
     found = verify_artifact(
-        spec(envelope, sbom=reference),
-        trust(trusted(builder, *ALL_USES)),
-        {reference.digest: data},
-        NOW_MS,
+        spec(envelope, sbom=reference), trust(trusted(builder, *ALL_USES)), {reference.digest: data}, NOW_MS
     )
     assert reasons(found)[0] == "SBOM_INVALID"
     assert artifact_pb2.REQUIREMENT_SBOM not in found.fulfilled
@@ -253,12 +234,8 @@ def test_hostile_envelopes_prove_nothing(builder: CryptoSigner, document: bytes)
         statement("https://cyclonedx.org/bom", {}, DIGEST),
     ],
 )
-def test_malformed_statements_from_a_trusted_signer_prove_nothing(
-    builder: CryptoSigner, payload: bytes
-) -> None:
-    found = verify_artifact(
-        spec(enveloped(builder, payload)), trust(trusted(builder, *ALL_USES)), None, NOW_MS
-    )
+def test_malformed_statements_from_a_trusted_signer_prove_nothing(builder: CryptoSigner, payload: bytes) -> None:
+    found = verify_artifact(spec(enveloped(builder, payload)), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert found.state == UNVERIFIABLE
 
 
@@ -272,9 +249,7 @@ def factory(name: str = "factory-ca") -> tuple[Authority, Authority, artifact_pb
     return root, line, entry
 
 
-def signed_by_factory(
-    line: Authority, key: Any, data: bytes = PAYLOAD, **more: Any
-) -> artifact_pb2.PayloadSignature:
+def signed_by_factory(line: Authority, key: Any, data: bytes = PAYLOAD, **more: Any) -> artifact_pb2.PayloadSignature:
     leaf = line.issue("signing-station", key.public_key(), **more)
     if isinstance(key, ed25519.Ed25519PrivateKey):
         signature = key.sign(hashlib.sha256(data).digest())
@@ -282,9 +257,7 @@ def signed_by_factory(
         signature = key.sign(data, padding.PKCS1v15(), hashes.SHA256())
     else:
         signature = key.sign(data, ec.ECDSA(hashes.SHA256()))
-    return artifact_pb2.PayloadSignature(
-        signature=signature, certificates=der(leaf, line.certificate)
-    )
+    return artifact_pb2.PayloadSignature(signature=signature, certificates=der(leaf, line.certificate))
 
 
 @pytest.mark.parametrize(
@@ -317,10 +290,7 @@ def test_broken_chain_proves_nothing_and_broken_signature_fails_verification() -
             [good.certificates[0]],
             [good.certificates[1]],
             [good.certificates[0], *der(leaf)],
-            [
-                *der(below_leaf.issue("x", key.public_key()), below_leaf.certificate),
-                good.certificates[1],
-            ],
+            [*der(below_leaf.issue("x", key.public_key()), below_leaf.certificate), good.certificates[1]],
             [*der(Authority("stranger").issue("x", key.public_key()))],
             [b"nonsense"],
             [good.certificates[0]] * 9,
@@ -400,10 +370,7 @@ def summarised(
 def test_summary_from_an_upstream_controller_is_sufficient() -> None:
     region = Ed25519Signer.generate()
     keys = [SummaryKey("region-a-control", Ed25519PublicKey.from_public_bytes(region.public_key))]
-    demanded = BASE_REQUIREMENTS | {
-        artifact_pb2.REQUIREMENT_SBOM,
-        artifact_pb2.REQUIREMENT_PROVENANCE,
-    }
+    demanded = BASE_REQUIREMENTS | {artifact_pb2.REQUIREMENT_SBOM, artifact_pb2.REQUIREMENT_PROVENANCE}
     believed = trust(requirements=demanded, min_slsa_build_level=2)
     artifact = spec(summarised(spec(), region))
 
@@ -425,9 +392,7 @@ def test_summary_is_ignored_after_a_trust_change_or_expiry() -> None:
     assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SUMMARY_OUTDATED")
 
 
-def test_summary_from_a_trusted_verifier_can_pass_or_fail_verification(
-    builder: CryptoSigner,
-) -> None:
+def test_summary_from_a_trusted_verifier_can_pass_or_fail_verification(builder: CryptoSigner) -> None:
     def told(result: str, resource: str = "souverix:souverix-rempart@1.4.7") -> Any:
         predicate = {
             "verifier": {"id": "https://verifier.example"},

@@ -83,9 +83,7 @@ async def test_another_domains_blob_appears_not_to_exist(top: Controller) -> Non
     assert text.replace(DIGEST, other) == (await refusal(download(top, ALICE, other)))[2]
 
 
-async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(
-    top: Controller,
-) -> None:
+async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(top: Controller) -> None:
     await exposure_once_read(top, THEIRS, "affected")
     await name_document(top, OURS, "own")
     code, _, _ = await refusal(download(top, ALICE))
@@ -102,9 +100,7 @@ async def test_the_blobs_of_a_node_move_with_it(top: Controller) -> None:
     assert await download(top, ALICE) == DOCUMENT
 
 
-async def test_artifact_cannot_be_verified_with_another_domains_sbom(
-    top: Controller,
-) -> None:
+async def test_artifact_cannot_be_verified_with_another_domains_sbom(top: Controller) -> None:
     async def findings(artifact: str) -> set[str]:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component="c", version=artifact, digest=DIGEST, sbom=sbom
@@ -131,9 +127,7 @@ async def test_operator_cannot_upload_for_other_domains(top: Controller, domain:
     assert await top.host.blobs.missing([sha256_digest(document)])
 
 
-async def test_operator_cannot_upload_to_an_upstream_controller(
-    tmp_path: Path,
-) -> None:
+async def test_operator_cannot_upload_to_an_upstream_controller(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add(OURS, "global")
         await start_enforcing(tree)
@@ -163,9 +157,7 @@ async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: 
             child.call.cancel()
 
 
-async def test_referencing_another_domains_chunk_grants_no_ownership_at_any_level(
-    tmp_path: Path,
-) -> None:
+async def test_referencing_another_domains_chunk_grants_no_ownership_at_any_level(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         ours, theirs = tree.add(OURS, "region"), tree.add(THEIRS, "region")

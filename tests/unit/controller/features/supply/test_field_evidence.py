@@ -74,13 +74,9 @@ def about(*digests: dict[str, str]) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "digests",
-    [[SHA512], [COMMIT], [SHA512, COMMIT], [{"sha256": OTHER}, SHA512], [{"sha256": "n/a"}]],
-    ids=str,
+    "digests", [[SHA512], [COMMIT], [SHA512, COMMIT], [{"sha256": OTHER}, SHA512], [{"sha256": "n/a"}]], ids=str
 )
-def test_statement_without_a_sha256_is_inconclusive(
-    builder: CryptoSigner, digests: list[dict[str, str]]
-) -> None:
+def test_statement_without_a_sha256_is_inconclusive(builder: CryptoSigner, digests: list[dict[str, str]]) -> None:
     believed = believing(trusted(builder, PROVENANCE))
     vague = enveloped(builder, about(*digests))
 
@@ -115,10 +111,7 @@ def test_sbom_reference_fails_verification_only_if_it_points_to_another_sbom(
     refers = enveloped(builder, statement(names, {"references": [reference]}, DIGEST))
     artifact = spec(enveloped(builder, provenance()), refers, sbom=held)
     found = verify_artifact(
-        artifact,
-        believing(trusted(builder, PROVENANCE, SBOM_USE)),
-        {artifact.sbom.digest: bom},
-        NOW_MS,
+        artifact, believing(trusted(builder, PROVENANCE, SBOM_USE)), {artifact.sbom.digest: bom}, NOW_MS
     )
     assert (found.state, reasons(found)[-1]) == (state, reason)
 
@@ -135,27 +128,20 @@ def test_envelope_is_extracted_from_a_sigstore_bundle(builder: CryptoSigner) -> 
 
 
 @pytest.mark.parametrize("form", ["certificate", "x509CertificateChain"])
-def test_certificates_are_extracted_from_a_sigstore_bundle(
-    builder: CryptoSigner, form: str
-) -> None:
+def test_certificates_are_extracted_from_a_sigstore_bundle(builder: CryptoSigner, form: str) -> None:
     root = Authority("factory-ca")
     leaf = root.issue("builder", public_key(builder))
     entry = {"rawBytes": base64.b64encode(der(leaf)[0]).decode()}
     material = {form: entry if form == "certificate" else {"certificates": [entry]}}
-    signer = artifact_pb2.TrustedSigner(
-        name="factory-ca", root_certificate_pem=root.pem, uses=[PROVENANCE]
-    )
+    signer = artifact_pb2.TrustedSigner(name="factory-ca", root_certificate_pem=root.pem, uses=[PROVENANCE])
     artifact = spec(bundled(enveloped(builder, provenance()), **material))
     assert verify_artifact(artifact, believing(signer), None, NOW_MS).state == VERIFIED
 
 
 @pytest.mark.parametrize(
-    ("weights", "state", "reason"),
-    [(DIGEST, VERIFIED, "VALID"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")],
+    ("weights", "state", "reason"), [(DIGEST, VERIFIED, "VALID"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")]
 )
-def test_model_signature_covers_each_model_file(
-    builder: CryptoSigner, weights: str, state: int, reason: str
-) -> None:
+def test_model_signature_covers_each_model_file(builder: CryptoSigner, weights: str, state: int, reason: str) -> None:
     """The payload may be one of them, or all of them packed, of which it says nothing."""
     files = [
         {"name": "config.json", "algorithm": "sha256", "digest": OTHER},
@@ -204,9 +190,7 @@ def test_cosign_schemes_are_accepted_with_matching_key_types() -> None:
         (curve, lambda data: curve.sign(data, ec.ECDSA(hashes.SHA256()))),
     ]
     for key, sign in signing_cases:
-        entry = artifact_pb2.TrustedSigner(
-            name="b", public_key_pem=pem_of(key.public_key()), uses=[PROVENANCE]
-        )
+        entry = artifact_pb2.TrustedSigner(name="b", public_key_pem=pem_of(key.public_key()), uses=[PROVENANCE])
         good, changed = (enveloped_as(payload, sign(data)) for data in (message, message + b" "))
         assert verify_artifact(spec(good), believing(entry), None, NOW_MS).state == VERIFIED
         found = verify_artifact(spec(changed), believing(entry), None, NOW_MS)
@@ -215,9 +199,7 @@ def test_cosign_schemes_are_accepted_with_matching_key_types() -> None:
 
 def test_payload_signature_can_use_either_rsa_padding() -> None:
     key = rsa.generate_private_key(65537, 2048)
-    entry = artifact_pb2.TrustedSigner(
-        name="manufacturer", public_key_pem=pem_of(key.public_key()), uses=[PAYLOAD_USE]
-    )
+    entry = artifact_pb2.TrustedSigner(name="manufacturer", public_key_pem=pem_of(key.public_key()), uses=[PAYLOAD_USE])
     pss = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.MAX_LENGTH)
     for scheme in (padding.PKCS1v15(), pss):
         for data, state in ((PAYLOAD, VERIFIED), (b"another payload", UNVERIFIABLE)):
@@ -229,18 +211,14 @@ def test_payload_signature_can_use_either_rsa_padding() -> None:
 # Who is believed.
 
 
-def test_untrusted_certificates_do_not_invalidate_a_trusted_key(
-    builder: CryptoSigner,
-) -> None:
+def test_untrusted_certificates_do_not_invalidate_a_trusted_key(builder: CryptoSigner) -> None:
     """They may be of another tree; a root that the policy names for others changes nothing."""
     signed = enveloped(builder, provenance())
     signed.certificates.extend(der(Authority("own-ca").issue("builder", public_key(builder))))
     factory = artifact_pb2.TrustedSigner(
         name="factory-ca", root_certificate_pem=Authority("factory-ca").pem, uses=[PAYLOAD_USE]
     )
-    found = verify_artifact(
-        spec(signed), believing(trusted(builder, PROVENANCE), factory), None, NOW_MS
-    )
+    found = verify_artifact(spec(signed), believing(trusted(builder, PROVENANCE), factory), None, NOW_MS)
     assert (found.state, found.findings[0].signer) == (VERIFIED, "build-system")
 
 
@@ -248,9 +226,7 @@ def test_all_roots_and_keys_in_a_pem_file_are_trusted() -> None:
     roots = [Authority("ca-2025"), Authority("ca-2026")]
     keys = [CryptoSigner.generate_ecdsa(), CryptoSigner.generate_ed25519()]
     by_root = artifact_pb2.TrustedSigner(
-        name="factory",
-        root_certificate_pem="".join(f"# {root.key}\n{root.pem}" for root in roots),
-        uses=[PROVENANCE],
+        name="factory", root_certificate_pem="".join(f"# {root.key}\n{root.pem}" for root in roots), uses=[PROVENANCE]
     )
     by_key = artifact_pb2.TrustedSigner(
         name="factory", public_key_pem="\n".join(map(public_pem, keys)), uses=[PROVENANCE]

@@ -31,8 +31,7 @@ BUILDER = CryptoSigner.generate_ed25519()
 SIGNER = trusted(BUILDER, artifact_pb2.SIGNER_USE_PAYLOAD)
 BLOBS = Blobs()
 SIGNED, OTHER = (
-    BLOBS.index(*(BLOBS.manifest(each, layer) for each in ("amd64", "arm64")))
-    for layer in (b"signed", b"other")
+    BLOBS.index(*(BLOBS.manifest(each, layer) for each in ("amd64", "arm64"))) for layer in (b"signed", b"other")
 )
 
 
@@ -65,9 +64,7 @@ async def upload(place: Controller, **call: Any) -> None:
         await place.stub.UploadPayload(iter([request]), **call)
 
 
-async def test_wrong_manifest_image_id_platform_or_layer_fails_verification(
-    root: Controller,
-) -> None:
+async def test_wrong_manifest_image_id_platform_or_layer_fails_verification(root: Controller) -> None:
     await verify_controller(root, SIGNER)
     await upload(root)
     other = content(OTHER, "amd64")

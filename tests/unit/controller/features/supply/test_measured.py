@@ -37,9 +37,7 @@ FACTORY = artifact_pb2.TrustedSigner(
 OTHER = sha256_digest(b"other")
 
 
-async def release(
-    root: Controller, component: str, kind: Any = supply_chain_pb2.ARTIFACT_KIND_FILES
-) -> None:
+async def release(root: Controller, component: str, kind: Any = supply_chain_pb2.ARTIFACT_KIND_FILES) -> None:
     """Declares a signed version 2.0. Its content is the component's name."""
     declared = artifact_pb2.ArtifactSpec(
         kind=kind, component=component, version="2.0", digest=sha256_digest(component.encode())
@@ -66,9 +64,7 @@ async def report(root: Controller, *components: node_pb2.ComponentState) -> None
 
 async def create_node(root: Controller) -> None:
     """Creates a node that should have version 2.0 of `app` and `modem`."""
-    request = node_pb2.CreateNodeRequest(
-        domain="global", node_id="n1", desired_state={"components": V2}
-    )
+    request = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state={"components": V2})
     request.spec.component_type = "app"
     request.desired_state.components["modem"].target_version = "2.0"
     await root.stub.CreateNode(request)
@@ -84,9 +80,7 @@ async def listed_drift(root: Controller) -> Any:
 
 
 @pytest.mark.parametrize("changed", ["app", "modem"])
-async def test_each_component_is_evaluated_by_its_measured_digest(
-    root: Controller, changed: str
-) -> None:
+async def test_each_component_is_evaluated_by_its_measured_digest(root: Controller, changed: str) -> None:
     await verify_controller(root, FACTORY)
     await create_node(root)
     for component in ("app", "modem"):
@@ -99,9 +93,7 @@ async def test_each_component_is_evaluated_by_its_measured_digest(
         ({"digest": ""}, UNKNOWN, [], [digest_field]),
     ]
     for changes, verdict, impacts, unknown in cases:
-        await report(
-            root, *(intact(c, **changes if c == changed else {}) for c in ("app", "modem"))
-        )
+        await report(root, *(intact(c, **changes if c == changed else {}) for c in ("app", "modem")))
 
         node = await twin(root)
         (shown,) = (each for each in node.supply_chain.components if each.name == changed)
@@ -109,22 +101,15 @@ async def test_each_component_is_evaluated_by_its_measured_digest(
         assert changes.get("damage", "") in shown.reason
         assert bool(node.supply_chain.software.signature) == (changed != "app" or not changes)
         drifts: list[Any] = [*node.drift.version_drifts, *node.drift.component_drifts]
-        assert ([each.impact for each in drifts], [*node.drift.unknown_fields]) == (
-            impacts,
-            unknown,
-        )
+        assert ([each.impact for each in drifts], [*node.drift.unknown_fields]) == (impacts, unknown)
         assert await listed_drift(root) == node.drift.state
         reply = await root.stub.ListUnverifiedNodes(artifact_pb2.ListUnverifiedNodesRequest())
         counts = reply.verified_count, reply.unverified_count, reply.unknown_count
         assert counts == tuple(int(verdict == each) for each in (VERIFIED, UNVERIFIED, UNKNOWN))
-        assert [(n.component, n.verdict) for n in reply.nodes] == [(changed, verdict)] * bool(
-            changes
-        )
+        assert [(n.component, n.verdict) for n in reply.nodes] == [(changed, verdict)] * bool(changes)
 
 
-async def test_a_component_that_cannot_be_inspected_leaves_its_node_unknown(
-    root: Controller,
-) -> None:
+async def test_a_component_that_cannot_be_inspected_leaves_its_node_unknown(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await create_node(root)
     await release(root, "app")
@@ -134,9 +119,7 @@ async def test_a_component_that_cannot_be_inspected_leaves_its_node_unknown(
     assert (reply.unknown_count, reply.nodes[0].component) == (1, "modem")
 
 
-async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(
-    root: Controller,
-) -> None:
+async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(root: Controller) -> None:
     await verify_controller(root, FACTORY, enforcement=artifact_pb2.ENFORCEMENT_MODE_WARN)
     await create_node(root)
     await release(root, "app")
@@ -150,9 +133,7 @@ async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(
 
     async def is_raised() -> bool:
         request = attention_pb2.ListAttentionItemsRequest(kinds=kinds)
-        return f"modem: the installed digest {OTHER} does not match" in str(
-            await root.stub.ListAttentionItems(request)
-        )
+        return f"modem: the installed digest {OTHER} does not match" in str(await root.stub.ListAttentionItems(request))
 
     await until(is_raised, "the item")
 

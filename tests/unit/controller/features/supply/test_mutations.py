@@ -58,12 +58,9 @@ def mutated(data: bytes, chance: random.Random) -> bytes:
 def test_mutated_sboms_are_parsed_or_rejected(seed: int) -> None:
     chance = random.Random(seed)
     components = [
-        {"type": "library", "name": f"c{n}", "version": "1", "purl": f"pkg:deb/debian/c{n}@1"}
-        for n in range(5)
+        {"type": "library", "name": f"c{n}", "version": "1", "purl": f"pkg:deb/debian/c{n}@1"} for n in range(5)
     ]
-    good = json.dumps(
-        {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}
-    ).encode()
+    good = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}).encode()
     refused = 0
     for _ in range(ROUNDS):
         try:
@@ -87,9 +84,7 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
     assert verify_artifact(spec(good), trust, None, NOW_MS).state == VERIFIED
     for _ in range(ROUNDS):
         document = mutated(good.document, chance)
-        found = verify_artifact(
-            spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS
-        )
+        found = verify_artifact(spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS)
         if found.state == VERIFIED:
             same = read_envelope(document)
             assert (same.payload_type, same.payload) == (meaning.payload_type, meaning.payload)
@@ -104,13 +99,7 @@ def test_mutated_certificates_and_signatures_are_never_verified() -> None:
     entry = artifact_pb2.TrustedSigner(
         name="factory", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PAYLOAD]
     )
-    trust = SupplyTrust(
-        "zone",
-        (read_signer(entry),),
-        BASE_REQUIREMENTS,
-        0,
-        "sha256:t",
-    )
+    trust = SupplyTrust("zone", (read_signer(entry),), BASE_REQUIREMENTS, 0, "sha256:t")
     for number in range(ROUNDS):
         of_chain = number % 2 == 0
         evidence = artifact_pb2.PayloadSignature(

@@ -18,15 +18,7 @@ from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.rpc.neighbours import (
-    ADMIN,
-    ALICE,
-    OURS,
-    THEIRS,
-    bind_alice,
-    neighbours,
-    start_enforcing,
-)
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, bind_alice, neighbours, start_enforcing
 from tools.lab.waiting import until
 
 CONTENT = b"the content of an artifact"
@@ -40,16 +32,12 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 async def upload(place: Controller, domain: str = "") -> None:
-    request = payload_pb2.UploadPayloadRequest(
-        digest=DIGEST, size_bytes=len(CONTENT), data=CONTENT, domain=domain
-    )
+    request = payload_pb2.UploadPayloadRequest(digest=DIGEST, size_bytes=len(CONTENT), data=CONTENT, domain=domain)
     await place.stub.UploadPayload(iter([request]), **ADMIN)
 
 
 async def declare(place: Controller, caller: Any, domain: str) -> Any:
-    spec = artifact_pb2.ArtifactSpec(
-        kind="ARTIFACT_KIND_FILES", component="c", version="1", digest=DIGEST
-    )
+    spec = artifact_pb2.ArtifactSpec(kind="ARTIFACT_KIND_FILES", component="c", version="1", digest=DIGEST)
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id="a", spec=spec)
     return (await place.stub.CreateArtifact(request, **caller)).artifact
 
@@ -57,9 +45,7 @@ async def declare(place: Controller, caller: Any, domain: str) -> Any:
 async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
     """Tells whether a machine with a certificate of a domain gets the payload."""
     host = place.host
-    methods = PayloadMethods(
-        place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None
-    )
+    methods = PayloadMethods(place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None)
     caller = Caller(f"{kind}:x", "", issued_by=domain)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     try:
@@ -70,9 +56,7 @@ async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
 
 
 @pytest.mark.parametrize("kind", ["node", "relay", "controller"])
-async def test_machines_cannot_download_a_sibling_domains_payload(
-    top: Controller, kind: str
-) -> None:
+async def test_machines_cannot_download_a_sibling_domains_payload(top: Controller, kind: str) -> None:
     await upload(top)
     await declare(top, ADMIN, THEIRS)
     assert await gets(top, THEIRS, kind)
@@ -127,9 +111,7 @@ async def export(place: Controller, domain: str) -> tuple[bytes, dict[str, int]]
 
 
 async def desire(place: Controller, caller: Any, domain: str) -> None:
-    request = node_pb2.CreateNodeRequest(
-        domain=domain, desired_state={"components": {"c": {"target_version": "1"}}}
-    )
+    request = node_pb2.CreateNodeRequest(domain=domain, desired_state={"components": {"c": {"target_version": "1"}}})
     await place.stub.CreateNode(request, **caller)
 
 

@@ -42,9 +42,7 @@ async def look(root: Controller) -> payload_pb2.Payload:
 
 async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> bytes:
     request = payload_pb2.DownloadPayloadRequest(digest=digest, offset=offset)
-    return b"".join(
-        [piece.data async for piece in root.stub.DownloadPayload(request, timeout=DEADLINE_S)]
-    )
+    return b"".join([piece.data async for piece in root.stub.DownloadPayload(request, timeout=DEADLINE_S)])
 
 
 async def test_interrupted_upload_resumes(root: Controller) -> None:
@@ -111,9 +109,7 @@ async def test_machines_may_read_and_operators_may_upload(
 
 async def test_machines_in_other_subtrees_cannot_download(root: Controller) -> None:
     rights = PayloadAuthorizer(root.replica, root.host.blobs.owners.uploaded)
-    methods = PayloadMethods(
-        root.replica, root.host.payloads, rights, root.host.blobs, lambda _: None
-    )
+    methods = PayloadMethods(root.replica, root.host.payloads, rights, root.host.blobs, lambda _: None)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     with pytest.raises(AccessDenied, match="is not a descendant of global"):
         await anext(methods.download_payload(request, Caller("node:n1", "", issued_by="other")))

@@ -15,9 +15,7 @@ from tests.unit.controller.harness import Controller
 OWNER = Signer("owner")
 
 
-async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly(
-    root: Controller,
-) -> None:
+async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly(root: Controller) -> None:
     before = await verify_controller(root)
     document = succession(pins(OWNER.pinned("app"), generation=2), [OWNER])
     published = await verify_controller(root, pin_successions=[document])
@@ -33,17 +31,11 @@ async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly
 
 
 @pytest.mark.parametrize("is_other", [False, True])
-async def test_a_statement_about_another_version_fails_the_artifact(
-    root: Controller, is_other: bool
-) -> None:
+async def test_a_statement_about_another_version_fails_the_artifact(root: Controller, is_other: bool) -> None:
     uses = [artifact_pb2.SIGNER_USE_PAYLOAD]
-    await verify_controller(
-        root, artifact_pb2.TrustedSigner(name="owner", public_key_pem=OWNER.public_pem, uses=uses)
-    )
+    await verify_controller(root, artifact_pb2.TrustedSigner(name="owner", public_key_pem=OWNER.public_pem, uses=uses))
     declared = spec()
     version = "0.1" if is_other else declared.version
-    declared.envelopes.add(
-        document=OWNER.statement(declared.digest, version, 1, declared.component)
-    )
+    declared.envelopes.add(document=OWNER.statement(declared.digest, version, 1, declared.component))
     expected = artifact_pb2.VERIFICATION_STATE_FAILED if is_other else VERIFIED
     assert (await create(root, declared)).verdict.state == expected

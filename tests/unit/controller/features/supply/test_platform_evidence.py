@@ -34,11 +34,7 @@ from tests.unit.controller.features.supply.supplied import bom
 BUILDER = CryptoSigner.generate_ed25519()
 USES = artifact_pb2.SignerUse.values()[1:]
 TRUST = SupplyTrust(
-    "zone",
-    (read_signer(trusted(BUILDER, *USES, slsa_build_level=2)),),
-    BASE_REQUIREMENTS,
-    0,
-    "sha256:t",
+    "zone", (read_signer(trusted(BUILDER, *USES, slsa_build_level=2)),), BASE_REQUIREMENTS, 0, "sha256:t"
 )
 AMD64, ARM64 = "a" * 64, "b" * 64
 
@@ -87,9 +83,7 @@ def test_spdx_statement_counts_as_a_signature_if_the_artifact_has_no_spdx_sbom()
 
 
 def test_envelope_blob_is_used_only_if_it_is_stored() -> None:
-    document, other = (
-        enveloped(BUILDER, each).document for each in (provenance(), provenance(DIGEST, AMD64))
-    )
+    document, other = (enveloped(BUILDER, each).document for each in (provenance(), provenance(DIGEST, AMD64)))
     blob = reference(document)
     release = spec(artifact_pb2.SignedEnvelope(blob=blob))
     reasons = [

@@ -13,14 +13,7 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import build_platform_list
 from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, find_release_by_digest
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    ARTIFACT,
-    EXISTENCE,
-    INVENTORY,
-    NODE_SPEC,
-    RELEASE_CLAIM,
-)
+from federation.events.aspects import ACTUAL_STATE, ARTIFACT, EXISTENCE, INVENTORY, NODE_SPEC, RELEASE_CLAIM
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
@@ -51,9 +44,7 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zones "za" and "zb" have a node each, with their name, that runs the component "app"."""
     async with root_served(tmp_path) as served:
         for zone in ("za", "zb"):
-            await served.stub.CreateDomain(
-                domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"})
-            )
+            await served.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"}))
             await add_node(served, zone, zone)
         yield served
 
@@ -64,21 +55,14 @@ async def add_node(at: Controller, domain: str, node: str, model: str = "") -> N
 
 
 def release(digest: str, **fields: Any) -> artifact_pb2.ArtifactSpec:
-    given: dict[str, Any] = {
-        "kind": "ARTIFACT_KIND_FILES",
-        "component": "app",
-        "version": "2.0",
-        **fields,
-    }
+    given: dict[str, Any] = {"kind": "ARTIFACT_KIND_FILES", "component": "app", "version": "2.0", **fields}
     return artifact_pb2.ArtifactSpec(digest=digest, **given)
 
 
 def files(*contents: tuple[str, str, str]) -> artifact_pb2.ArtifactSpec:
     spec = release("")
     for architecture, model, digest in contents:
-        spec.platforms.add(
-            platform={"architecture": architecture, "hardware_model": model}, digest=digest
-        )
+        spec.platforms.add(platform={"architecture": architecture, "hardware_model": model}, digest=digest)
     spec.digest = sha256_digest(build_platform_list(spec).encode())
     return spec
 
@@ -86,9 +70,7 @@ def files(*contents: tuple[str, str, str]) -> artifact_pb2.ArtifactSpec:
 def image(*architectures: str, image_id: str = C) -> artifact_pb2.ArtifactSpec:
     spec, payloads = release(A), [{"digest": each, "size_bytes": 1} for each in (A, B, image_id)]
     for architecture in architectures:
-        spec.platforms.add(
-            platform={"architecture": architecture}, digest=B, image_id=image_id, payloads=payloads
-        )
+        spec.platforms.add(platform={"architecture": architecture}, digest=B, image_id=image_id, payloads=payloads)
     return spec
 
 
@@ -98,9 +80,7 @@ def name_of(short: str) -> str:
 
 async def create(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
     domain, id_ = name.split("/")
-    await at.stub.CreateArtifact(
-        artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id_, spec=spec)
-    )
+    await at.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id_, spec=spec))
 
 
 async def edit(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
@@ -111,9 +91,7 @@ async def edit(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> No
 
 
 async def delete(at: Controller, name: str, *, force: bool = False) -> None:
-    await at.stub.DeleteArtifact(
-        artifact_pb2.DeleteArtifactRequest(name=name_of(name), force=force)
-    )
+    await at.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=name_of(name), force=force))
 
 
 async def write_unchecked(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
@@ -123,17 +101,12 @@ async def write_unchecked(at: Controller, name: str, spec: artifact_pb2.Artifact
 
 
 async def policy(at: Controller, domain: str) -> None:
-    request = policy_pb2.CreatePolicyRequest(
-        domain=domain, policy_id="p", spec={"components": app("2.0")}
-    )
+    request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="p", spec={"components": app("2.0")})
     await at.stub.CreatePolicy(request)
 
 
 async def machine(at: Controller, node: str, architecture: str, domain: str = "za") -> None:
-    await at.write(
-        Key(domain, f"nodes/{node}", INVENTORY),
-        observation_pb2.Inventory(architecture=architecture),
-    )
+    await at.write(Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(architecture=architecture))
 
 
 def sent(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedComponent:
@@ -175,9 +148,7 @@ async def test_no_write_can_change_the_content_of_a_version(top: Controller) -> 
     await create(top, "global/again", release(A))
 
 
-async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismatches(
-    top: Controller,
-) -> None:
+async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismatches(top: Controller) -> None:
     for zone, digest in (("za", A), ("zb", B)):
         await create(top, f"{zone}/app", release(digest))
         await policy(top, zone)
@@ -185,11 +156,7 @@ async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismat
 
     await create(top, "global/app", release(B))
     assert (sent(top, "za").payload_digest, sent(top, "zb").payload_digest) == ("", B)
-    assert (
-        "domains/za/artifacts/app"
-        in await held_back(top, "za")
-        == sent(top, "za").release.rejection
-    )
+    assert "domains/za/artifacts/app" in await held_back(top, "za") == sent(top, "za").release.rejection
     listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
     assert [each.domain for each in listed if each.held_back] == ["za"]
 
@@ -203,18 +170,13 @@ async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismat
 async def test_upstream_declaration_never_resolves_to_zone_content(top: Controller) -> None:
     await create(top, "za/app", release(A))
     await policy(top, "global")
-    assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == (
-        "2.0",
-        "",
-    )
+    assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == ("2.0", "")
     await create(top, "global/app", release(B))
     assert sent(top, "za").payload_digest == B
 
 
 @pytest.mark.parametrize("other_id", ["app", "a"])
-async def test_all_controllers_choose_the_same_of_two_concurrent_releases(
-    tmp_path: Path, other_id: str
-) -> None:
+async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_path: Path, other_id: str) -> None:
     async with federation_in(tmp_path) as federation:
         federation.features = FEATURES
         root = await federation.start_root()
@@ -227,10 +189,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(
         for key, body in (
             (Key("za", f"artifacts/{other_id}", EXISTENCE), facts_pb2.Existence(exists=True)),
             (Key("za", f"artifacts/{other_id}", ARTIFACT), release(B)),
-            (
-                Key("za", subject, RELEASE_CLAIM),
-                facts_pb2.ReleaseClaim(component="app", version="2.0", digest=B),
-            ),
+            (Key("za", subject, RELEASE_CLAIM), facts_pb2.ReleaseClaim(component="app", version="2.0", digest=B)),
         ):
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)
@@ -241,9 +200,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(
             conflicts = zone.state.conflicts
             conflict = conflicts.open_keys[Key("za", "artifacts/app", ARTIFACT)]
             await until(lambda: conflict in conflicts.recorded, "the record")
-            restore = conflict_pb2.RestoreConflictValueRequest(
-                name=f"conflicts/{conflict}", controller=root.name
-            )
+            restore = conflict_pb2.RestoreConflictValueRequest(name=f"conflicts/{conflict}", controller=root.name)
             assert FOR_EVER in await why(zone.stub.RestoreConflictValue(restore))
             restore.controller = zone.name
             await zone.stub.RestoreConflictValue(restore)
@@ -264,9 +221,7 @@ async def test_first_reported_model_is_used_unless_one_is_registered(top: Contro
         assert sent(top, node, "za").payload_digest == digest
 
 
-async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(
-    top: Controller,
-) -> None:
+async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(top: Controller) -> None:
     await create(top, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
     await policy(top, "global")
     await add_node(top, "za", "gw", "")
@@ -282,9 +237,7 @@ async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(
         assert sent(top, "gw", "za").payload_digest == digest, serial
 
 
-async def test_node_gets_the_content_for_its_platform_or_an_error(
-    top: Controller,
-) -> None:
+async def test_node_gets_the_content_for_its_platform_or_an_error(top: Controller) -> None:
     spec = files(("amd64", "", A), ("arm64", "", B), ("arm64", "gw-100", C))
     await create(top, "global/app", spec)
     await policy(top, "global")
@@ -298,9 +251,7 @@ async def test_node_gets_the_content_for_its_platform_or_an_error(
         await add_node(top, "za", node, model)
         await machine(top, node, architecture)
         assert sent(top, node, "za").payload_digest == digest
-    assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(
-        top, "odd"
-    )
+    assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(top, "odd")
     assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest
     found = find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", C)
     assert found is not None
@@ -319,36 +270,28 @@ async def test_platform_list_must_match_the_digest(top: Controller) -> None:
         assert words in await why(create(top, "global/app", spec))
     await create(top, "global/app", image("amd64"))
     await edit(top, "global/app", image("amd64", "arm64"))
-    assert "are immutable; create a new artifact" in await why(
-        edit(top, "global/app", image("amd64"))
-    )
+    assert "are immutable; create a new artifact" in await why(edit(top, "global/app", image("amd64")))
     for copy in (image("amd64", image_id=sha256_digest(b"d")), release(A)):
         assert "different platform contents" in await why(create(top, "za/app", copy))
 
 
 async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> None:
     large = bytes(MAX_SIGNATURES_BYTES)
-    await write_unchecked(
-        top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}])
-    )
+    await write_unchecked(top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}]))
     await write_unchecked(top, "za/copy", release(A, envelopes=[{"document": b"22"}]))
     await policy(top, "global")
     assert sent(top, "za").release.signatures == [b"1", b"22"]
 
 
 async def test_deleting_declared_or_running_content_requires_force(top: Controller) -> None:
-    await top.stub.UploadPayload(
-        iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")])
-    )
+    await top.stub.UploadPayload(iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")]))
     deletion = payload_pb2.DeletePayloadRequest(digest=A)
     await create(top, "global/app", release(A))
     assert "artifacts/app references it" in await why(top.stub.DeletePayload(deletion))
     report = node_pb2.ActualState(components=[{"name": "app", "version": "2.0"}])
     await top.write(Key("zb", "nodes/zb", ACTUAL_STATE), report)
     assert "nodes/zb runs version 2.0" in await why(delete(top, "global/app"))
-    await top.stub.UpdateNode(
-        node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2})
-    )
+    await top.stub.UpdateNode(node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2}))
     assert "nodes/za has desired version" in await why(delete(top, "global/app"))
     await policy(top, "zb")
     assert "policies/p declares" in await why(delete(top, "global/app"))

@@ -16,12 +16,7 @@ from souverix.v1 import artifact_pb2, node_pb2
 from tests.components import app
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.supply.signers import DIGEST, PAYLOAD, pem_of, spec, statement
-from tests.unit.controller.features.supply.supplied import (
-    UNVERIFIABLE,
-    VERIFIED,
-    create,
-    verify_controller,
-)
+from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED, create, verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
@@ -42,9 +37,7 @@ def declared_as(version: str, stated_as: str = "") -> artifact_pb2.ArtifactSpec:
     return declared
 
 
-async def test_digest_signature_applies_only_to_the_first_version(
-    root: Controller,
-) -> None:
+async def test_digest_signature_applies_only_to_the_first_version(root: Controller) -> None:
     await verify_controller(root, SIGNER, enforcement=ENFORCE)
     old = await create(root, declared_as("1.0"), "app")
     assert old.verdict.state == VERIFIED
@@ -54,9 +47,7 @@ async def test_digest_signature_applies_only_to_the_first_version(
 
     assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "VERSION_NOT_SIGNED")
     assert not verdict.summary
-    node = node_pb2.CreateNodeRequest(
-        domain="global", node_id="n1", desired_state={"components": app("9.0")}
-    )
+    node = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state={"components": app("9.0")})
     assert (await refusal(root.stub.CreateNode(node)))[1].reason == "VERSION_NOT_VERIFIED"
     assert (await create(root, declared_as("1.0.0", "1.0.0"), "renamed")).verdict.state == VERIFIED
 
@@ -76,21 +67,13 @@ async def test_verdict_twin_and_list_show_when_only_the_content_is_signed(root: 
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="global", node_id="n1"))
     for version, stated_as in (("9.0", ""), ("1.0", "1.0")):
         artifact = await create(root, declared_as(version, stated_as), f"v{version[0]}")
-        installed = node_pb2.ComponentState(
-            name=artifact.spec.component, version=version, digest=artifact.spec.digest
-        )
-        await root.write(
-            Key("global", "nodes/n1", ACTUAL_STATE), node_pb2.ActualState(components=[installed])
-        )
-        (row,) = build_software_rows(
-            (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
-        )
+        installed = node_pb2.ComponentState(name=artifact.spec.component, version=version, digest=artifact.spec.digest)
+        await root.write(Key("global", "nodes/n1", ACTUAL_STATE), node_pb2.ActualState(components=[installed]))
+        (row,) = build_software_rows((await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node)
         assert (artifact.verdict.state, row.verdict) == (VERIFIED, "VERIFIED")
         for text in (artifact.verdict.findings[-1].message, row.reason):
             assert ("REQUIREMENT_VERSION" in text) == (not stated_as)
-        table = await ctl(
-            "get", "artifacts", "--component-version", version, "--server", root.address
-        )
+        table = await ctl("get", "artifacts", "--component-version", version, "--server", root.address)
         assert ("version not signed" in table.out) == (not stated_as)
 
 
@@ -106,9 +89,7 @@ async def test_a_summary_proves_only_the_version_that_was_verified(root: Control
         assert (await create(root, declared, f"v{version[0]}")).verdict.state == state
 
 
-async def test_signed_file_cannot_be_reused_as_a_platform_file_of_another_version(
-    root: Controller,
-) -> None:
+async def test_signed_file_cannot_be_reused_as_a_platform_file_of_another_version(root: Controller) -> None:
     await verify_controller(root, SIGNER)
     old = await create(root, declared_as("1.0"), "old")
     wrapped = spec(platforms=[{"platform": {"architecture": "amd64"}, "digest": old.spec.digest}])

@@ -49,9 +49,7 @@ async def test_error_identifies_a_child_that_syncs_periodically(top: Controller)
     child.call.cancel()
 
 
-async def test_controller_without_rbac_does_not_claim_to_have_checked_the_role(
-    top: Controller,
-) -> None:
+async def test_controller_without_rbac_does_not_claim_to_have_checked_the_role(top: Controller) -> None:
     child = await linked(top)
     call = await open_tunnel(top)
     assert not (await child.receive("tunnel")).role_checked
@@ -63,16 +61,12 @@ async def test_only_the_requested_child_can_attach_and_only_once(top: Controller
     call = await open_tunnel(top)
     asked = await child.receive("tunnel")
 
-    async def attach(
-        name: str = "zone-control", of: str = "zone", node: str = "n1", id: bytes = asked.id
-    ) -> None:
+    async def attach(name: str = "zone-control", of: str = "zone", node: str = "n1", id: bytes = asked.id) -> None:
         async def requests() -> AsyncIterator[tunnel_pb2.AttachTunnelRequest]:
             yield tunnel_pb2.AttachTunnelRequest(node=node, id=id)
 
         caller = Caller(f"controller:{name}", "", issued_by=of)
-        async with aclosing(
-            top.host.get(TunnelService).attach_tunnel(requests(), caller)
-        ) as responses:
+        async with aclosing(top.host.get(TunnelService).attach_tunnel(requests(), caller)) as responses:
             await anext(responses)
 
     for wrong in (attach("other"), attach(of="other"), attach(node="n2"), attach(id=bytes(16))):
@@ -85,9 +79,7 @@ async def test_only_the_requested_child_can_attach_and_only_once(top: Controller
         await call.read()
 
 
-async def test_tunnels_are_limited_per_caller_and_close_when_the_node_moves(
-    top: Controller,
-) -> None:
+async def test_tunnels_are_limited_per_caller_and_close_when_the_node_moves(top: Controller) -> None:
     child, calls = await linked(top), []
     for _ in range(MAX_TUNNELS_PER_CALLER):
         calls.append(await open_tunnel(top))

@@ -25,13 +25,7 @@ from controller.fleet.rollouts.exceptions import exception_key
 from controller.fleet.state_view import timestamp
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    DESIRED_STATE,
-    DOMAIN_SPEC,
-    LINK_STATE,
-    NODE_SPEC,
-)
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
@@ -69,15 +63,11 @@ class Site:
         self.root.submit(decide)
 
     def write(self, aspect: Aspect, body: Any, subject: str = NODE, **options: Any) -> None:
-        self.submit(
-            lambda p: p.write(self.domain, subject, aspect, body, principal=USER, **options)
-        )
+        self.submit(lambda p: p.write(self.domain, subject, aspect, body, principal=USER, **options))
 
     def configure(self, **fields: Any) -> None:
         """Replaces the settings of the node's zone."""
-        self.write(
-            DOMAIN_SPEC, domain_pb2.DomainSpec(parent=ROOT, **fields), f"domains/{self.domain}"
-        )
+        self.write(DOMAIN_SPEC, domain_pb2.DomainSpec(parent=ROOT, **fields), f"domains/{self.domain}")
 
     # Policies.
 
@@ -106,34 +96,23 @@ class Site:
         self.submit(lambda p: p.write(*key, body, principal=USER))
 
     def control(self, action: str) -> None:
-        request = rollout_pb2.ControlRolloutRequest(
-            action=f"ROLLOUT_ACTION_{action}", reason="test"
-        )
+        request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action}", reason="test")
         self.submit(
             lambda p: draft_policy_action(
-                p,
-                WriteContext(p, USER, False).write,
-                self.history(),
-                request,
-                USER,
-                p.wall_ms,
+                p, WriteContext(p, USER, False).write, self.history(), request, USER, p.wall_ms
             )
         )
 
     def grant_exception(self, ttl_ms: int) -> None:
         key = exception_key(ROOT, self.history().name)
-        exception = rollout_pb2.RolloutException(
-            freeze_domain=ROOT, expire_time=timestamp(self.root.now_ms + ttl_ms)
-        )
+        exception = rollout_pb2.RolloutException(freeze_domain=ROOT, expire_time=timestamp(self.root.now_ms + ttl_ms))
         self.submit(lambda p: p.write(*key, exception, principal=USER))
 
     # The node.
 
     def join(self, *tags: str) -> None:
         node_spec = node_pb2.NodeSpec(tags=tags)
-        self.submit(
-            lambda p: draft_node(WriteContext(p, USER, False), self.domain, NODE, node_spec, None)
-        )
+        self.submit(lambda p: draft_node(WriteContext(p, USER, False), self.domain, NODE, node_spec, None))
         self.connect()
 
     def connect(self, mode: str = "LIVE") -> None:
@@ -165,9 +144,7 @@ class Site:
         declared: bool = True,
     ) -> None:
         """Reports what the node runs, and follows its steps."""
-        actual = node_pb2.ActualState(
-            runtime={"health": health}, report_time=timestamp(self.root.now_ms)
-        )
+        actual = node_pb2.ActualState(runtime={"health": health}, report_time=timestamp(self.root.now_ms))
         assigned = self.node.effective.desired.components
         for name, each in components.items():
             state = actual.components.add(
@@ -189,11 +166,7 @@ class Site:
         self.follow()
 
     def sent(self) -> action_pb2.ResolvedConfig:
-        return (
-            DesiredStates(self.root.state)
-            .maintained_state(self.domain, "n1", self.root.now_ms)
-            .apply
-        )
+        return DesiredStates(self.root.state).maintained_state(self.domain, "n1", self.root.now_ms).apply
 
     def delivered(self) -> dict[str, node_pb2.ComponentSpec]:
         parts = self.sent().components.items()
@@ -213,22 +186,14 @@ class Site:
             needs_repair=False,
         )
         started = start_step(
-            node,
-            name,
-            revision,
-            wave=0,
-            is_wave_by_id=True,
-            has_free_slot=has_free_slot,
-            now_ms=self.root.now_ms,
+            node, name, revision, wave=0, is_wave_by_id=True, has_free_slot=has_free_slot, now_ms=self.root.now_ms
         )
         self.submit(lambda p: write_assignment(p, self.domain, NODE, node.record, USER))
         return started
 
     def follow(self, after_ms: int = 0, *, is_heard: bool = True) -> StepProgress:
         self.root.now_ms += after_ms
-        followed = advance_steps(
-            self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard, lambda *_: ()
-        )
+        followed = advance_steps(self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard, lambda *_: ())
         if followed.is_changed:
             self.submit(lambda p: write_assignment(p, self.domain, NODE, followed.record, USER))
         return followed
@@ -238,9 +203,7 @@ class Site:
         return StepPhase(step.state) if step else None
 
     def policy_status(self, policy: str = "base") -> NodePolicyStatus:
-        return NodePolicyStatuses.FromString(self.node.serialize_policy_statuses()).policies[
-            name_of(policy)
-        ]
+        return NodePolicyStatuses.FromString(self.node.serialize_policy_statuses()).policies[name_of(policy)]
 
 
 V1, V2, V3 = ({"sip": spec(version)} for version in ("1.0", "2.0", "3.0"))

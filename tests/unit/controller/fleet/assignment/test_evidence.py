@@ -54,20 +54,10 @@ def report(
 
 
 def seen(
-    step: assignment_pb2.Step,
-    report: node_pb2.ActualState,
-    after_ms: int = 1000,
-    *,
-    is_live: bool = True,
+    step: assignment_pb2.Step, report: node_pb2.ActualState, after_ms: int = 1000, *, is_live: bool = True
 ) -> StepObservation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
-    return observe(
-        step,
-        LatestReport(report),
-        StepLimits(SOAK_MS, TIMEOUT_MS),
-        BEGAN_MS + after_ms,
-        live_since_ms,
-    )
+    return observe(step, LatestReport(report), StepLimits(SOAK_MS, TIMEOUT_MS), BEGAN_MS + after_ms, live_since_ms)
 
 
 @pytest.mark.parametrize(
@@ -80,10 +70,7 @@ def seen(
         (report(10, health=DEGRADED), StepObservation.UNHEALTHY),
         (report(10, version="1.0", update=node_pb2.UPDATE_STATE_SUCCEEDED), None),
         (report(10, update=node_pb2.UPDATE_STATE_VERIFYING), None),
-        (
-            report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK),
-            StepObservation.FELL_BACK,
-        ),
+        (report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK), StepObservation.FELL_BACK),
     ],
     ids=[
         "the target after the beginning",
@@ -122,14 +109,8 @@ def test_connected_node_already_at_the_target_need_not_report_again() -> None:
 
 def test_reconnected_node_gets_time_to_report() -> None:
     now_ms, limits = BEGAN_MS + 5 * REACTION_MS, StepLimits(SOAK_MS, TIMEOUT_MS)
-    for linked_ms, expected in (
-        (REACTION_MS - 1, None),
-        (REACTION_MS, StepObservation.TARGET_RUNNING),
-    ):
-        assert (
-            observe(step(), LatestReport(report(-10)), limits, now_ms, now_ms - linked_ms)
-            is expected
-        )
+    for linked_ms, expected in ((REACTION_MS - 1, None), (REACTION_MS, StepObservation.TARGET_RUNNING)):
+        assert observe(step(), LatestReport(report(-10)), limits, now_ms, now_ms - linked_ms) is expected
 
 
 def test_earlier_failed_update_to_the_same_target_is_ignored() -> None:

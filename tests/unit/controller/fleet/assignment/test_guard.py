@@ -10,15 +10,7 @@ from controller.fleet.assignment.stepping import StartResult
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
-from tests.unit.controller.fleet.assignment.assigned_node import (
-    DOWN,
-    V1,
-    V2,
-    V3,
-    Site,
-    running,
-    spec,
-)
+from tests.unit.controller.fleet.assignment.assigned_node import DOWN, V1, V2, V3, Site, running, spec
 
 
 def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
@@ -26,10 +18,7 @@ def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
     site = running(components)
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     artifact = artifact_pb2.ArtifactSpec(
-        component="sip",
-        version="2.0",
-        digest=f"sha256:{'0' * 64}",
-        irreversible_reason="new schema",
+        component="sip", version="2.0", digest=f"sha256:{'0' * 64}", irreversible_reason="new schema"
     )
     site.write(EXISTENCE, facts_pb2.Existence(exists=True), "artifacts/sip")
     site.write(ARTIFACT, artifact, "artifacts/sip")
@@ -38,9 +27,7 @@ def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
 
 @pytest.mark.parametrize("installed", ["2.0", "3.0"])
 @pytest.mark.parametrize("source", ["staged", "unstaged", "override"])
-def test_irreversible_release_is_never_downgraded_and_other_components_proceed(
-    installed: str, source: str
-) -> None:
+def test_irreversible_release_is_never_downgraded_and_other_components_proceed(installed: str, source: str) -> None:
     site = corrected({"sip": spec(installed), "db": spec("5.0")})
     if source == "override":
         site.override(sip=spec("1.0"), db=spec("6.0"))
@@ -88,9 +75,7 @@ def test_agent_receives_the_irreversible_versions() -> None:
 
 
 @pytest.mark.parametrize("was_declared", [True, False])
-def test_values_without_a_version_are_accepted_only_if_none_was_ever_declared(
-    was_declared: bool,
-) -> None:
+def test_values_without_a_version_are_accepted_only_if_none_was_ever_declared(was_declared: bool) -> None:
     site = corrected({"sip": spec("1.0", password="secret")})
     site.edit({"sip": spec(port=1)}, "site", strategy=None)
     site.report({"sip": spec("1.0", password="secret", port=1)}, declared=was_declared)

@@ -81,10 +81,7 @@ def test_overridden_node_needs_no_slot_and_reports_the_source() -> None:
     site = running()
     site.edit(V1, "trial", priority=1, strategy=None)
     site.edit(V2)
-    assert (site.policy_status().changes, site.policy_status().overridden_by) == (
-        False,
-        name_of("trial"),
-    )
+    assert (site.policy_status().changes, site.policy_status().overridden_by) == (False, name_of("trial"))
     assert site.step(has_free_slot=False) is StartResult.PINNED
 
 
@@ -129,9 +126,7 @@ def test_fix_also_delivers_the_components_that_rolled_back_with_the_failed_one()
 
 
 @pytest.mark.parametrize(("action", "expected"), [("ABORT", V1), ("OVERRIDE", V2)])
-def test_urgent_rollback_or_exception_bypasses_a_freeze_only_for_its_own_changes(
-    action: str, expected: object
-) -> None:
+def test_urgent_rollback_or_exception_bypasses_a_freeze_only_for_its_own_changes(action: str, expected: object) -> None:
     site = updating()
     site.override(db=spec("6.0"))
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(site.root.now_ms + SOAK_MS))
@@ -213,9 +208,7 @@ def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> No
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_one_edit_replaces_several_lost_revisions(has_moved: bool) -> None:
     site = running()
-    site.root.now_ms += (
-        60_000  # A fast clock must not make an earlier revision look like a replacement.
-    )
+    site.root.now_ms += 60_000  # A fast clock must not make an earlier revision look like a replacement.
     site.edit({"sip": spec("1.1")})
     site.root.now_ms -= 60_000
     backup_offset = len(site.root.commits)
@@ -248,9 +241,7 @@ def test_a_concurrent_record_does_not_undo_a_later_step() -> None:
 
 
 @pytest.mark.parametrize("stored", [[], [{"name": "sip", "is_unmanaged": True}]])
-@pytest.mark.parametrize(
-    ("version", "started"), [("2.0", StartResult.PINNED), ("", StartResult.TOOK_SLOT)]
-)
+@pytest.mark.parametrize(("version", "started"), [("2.0", StartResult.PINNED), ("", StartResult.TOOK_SLOT)])
 def test_a_node_that_only_stores_configuration_takes_no_slot_for_a_version(
     stored: list[dict[str, object]], version: str, started: StartResult
 ) -> None:

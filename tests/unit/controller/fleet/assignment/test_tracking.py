@@ -44,9 +44,7 @@ def test_soak_ends_at_its_deadline_and_requires_a_heartbeat() -> None:
     site.report(V2)
     soak_end_ms = site.node.record.steps[0].update_time.ToMilliseconds() + SOAK_MS
     assert site.follow(SOAK_MS // 2).deadline_ms == soak_end_ms
-    assert (
-        site.follow(SOAK_MS, is_heard=False).deadline_ms == site.root.now_ms + HEARTBEAT_RECHECK_MS
-    )
+    assert site.follow(SOAK_MS, is_heard=False).deadline_ms == site.root.now_ms + HEARTBEAT_RECHECK_MS
     site.follow()
     assert (site.state(), site.follow().deadline_ms) == (StepPhase.SUCCEEDED, None)
 
@@ -58,9 +56,7 @@ def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_complete
     run = RolloutRun(target=site.node.record.steps[0].revision, has_completed=has_completed)
     key = DomainRun(ROOT, ROOT, "policies/base").key_in(ROOT)
     site.submit(lambda proposal: proposal.write(*key, run, principal="controller:root"))
-    assert (
-        needs_tracking(serialize_outline(site.node.record), site.node.assignments) != has_completed
-    )
+    assert needs_tracking(serialize_outline(site.node.record), site.node.assignments) != has_completed
     site.report(V2, DOWN)
     assert site.state() is (StepPhase.SUCCEEDED if has_completed else StepPhase.STUCK)
 
@@ -117,9 +113,7 @@ def test_overridden_step_keeps_its_slot_while_the_agent_can_still_roll_back() ->
     site.report(V2)
     actual = ACTUAL_STATE.message()
     actual.CopyFrom(site.node.report.actual)
-    actual.components[0].updates.add(
-        state="UPDATE_STATE_SOAKING", attempt=site.sent().terms.attempt
-    )
+    actual.components[0].updates.add(state="UPDATE_STATE_SOAKING", attempt=site.sent().terms.attempt)
     site.write(ACTUAL_STATE, actual)
     site.override(sip=spec("3.0"))
     site.follow()
@@ -154,9 +148,7 @@ def test_already_failed_component_is_not_blamed_on_the_revision() -> None:
 
 
 @pytest.mark.parametrize("goes_down", [False, True])
-def test_bad_value_from_another_policy_excuses_a_rollback_but_not_an_outage(
-    goes_down: bool,
-) -> None:
+def test_bad_value_from_another_policy_excuses_a_rollback_but_not_an_outage(goes_down: bool) -> None:
     site = updating()
     site.report(V1, fell_back=True)
     site.edit({"sip": spec(port=1)}, "site")
@@ -205,12 +197,8 @@ def test_a_command_with_a_lost_result_frees_its_slot_and_is_repeated_only_by_a_r
     assert start_job(site, revision="2") is StartResult.TOOK_SLOT
 
 
-@pytest.mark.parametrize(
-    ("result", "expected"), [("FAILED", StepPhase.FAILED), ("SUCCEEDED", StepPhase.SOAKING)]
-)
-def test_recovered_node_is_evaluated_by_its_command_result(
-    result: str, expected: StepPhase
-) -> None:
+@pytest.mark.parametrize(("result", "expected"), [("FAILED", StepPhase.FAILED), ("SUCCEEDED", StepPhase.SOAKING)])
+def test_recovered_node_is_evaluated_by_its_command_result(result: str, expected: StepPhase) -> None:
     site = running()
     start_job(site)
     delivery = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{result}")

@@ -44,9 +44,7 @@ class Host(NamedTuple):
             "files": format_digest(extend_register(bytes.fromhex(d[7:]) for _, d in files)),
         }
         parts = {"files": files, "configuration": [*configs.items()]}
-        return Measurements(
-            registers, "ed25519", KEY, "run-1", NOW_MS, lambda name: parts.get(name, [])
-        )
+        return Measurements(registers, "ed25519", KEY, "run-1", NOW_MS, lambda name: parts.get(name, []))
 
 
 def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
@@ -67,9 +65,7 @@ def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
     """What a node reports with a version, to which it was updated from the one before."""
     state = node_pb2.ActualState()
-    state.components.add(
-        name="gateway", version=f"{version}.0", config_hash=value(config)
-    ).updates.add(
+    state.components.add(name="gateway", version=f"{version}.0", config_hash=value(config)).updates.add(
         version=f"{version}.0", previous_version=f"{version - 1}.0", state=f"UPDATE_STATE_{last}"
     )
     return state
@@ -131,10 +127,7 @@ def test_only_the_unexpected_files_are_findings() -> None:
 
 def test_installed_update_is_no_longer_pending() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
-    assert (
-        appraise(Host(gateway=1).says(), PINNED, baseline).evidence
-        is AttestationEvidence.CONTRADICTS
-    )
+    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
     assert baseline.updates[0].HasField("accept_time")
     # The node gets it again with each new link.
     assert add_planned_update(baseline, V2) is baseline
@@ -173,13 +166,9 @@ def test_operator_accepted_measurements_override_those_of_the_update() -> None:
 
 
 @pytest.mark.parametrize(("back_to", "holds"), [("1.0", True), ("0.9", False)])
-def test_previous_version_is_recognized_without_artifact_measurements(
-    back_to: str, holds: bool
-) -> None:
+def test_previous_version_is_recognized_without_artifact_measurements(back_to: str, holds: bool) -> None:
     sent = update(2, config=2, program=2)
-    baseline = accept_installed_updates(
-        add_planned_update(first_baseline(), sent), reports(2, 2), NOW_MS
-    )
+    baseline = accept_installed_updates(add_planned_update(first_baseline(), sent), reports(2, 2), NOW_MS)
     # Another configuration does not change which version is the one before.
     baseline = add_planned_update(baseline, update(config=3))
     baseline = accept_installed_updates(baseline, reports(2, 3), NOW_MS)
@@ -192,10 +181,7 @@ def test_version_that_was_never_attested_is_not_recognized() -> None:
     baseline = add_planned_update(add_planned_update(first_baseline(), V2), V3)
     baseline = accept_installed_updates(baseline, reports(3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version="2.0"))
-    assert (
-        appraise(Host(gateway=1).says(), PINNED, baseline).evidence
-        is AttestationEvidence.CONTRADICTS
-    )
+    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
 
 
 def beside(version: int) -> Update:
@@ -211,18 +197,14 @@ def test_components_are_updated_and_accepted_separately() -> None:
     only_gateway.components.add(name="beside", version="1.0")
     baseline = accept_installed_updates(baseline, only_gateway, NOW_MS)
     for host, holds in ((Host(2, 1), True), (Host(2, 2), True), (Host(1, 2), False)):
-        assert (
-            appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
-        ) is holds
+        assert (appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS) is holds
     both = reports(2)
     both.components.add(name="beside", version="2.0").updates.add(
         version="2.0", previous_version="1.0", state=node_pb2.UPDATE_STATE_SUCCEEDED
     )
     baseline = accept_installed_updates(baseline, both, NOW_MS)
     assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not AttestationEvidence.HOLDS
-    back = add_planned_update(
-        add_planned_update(baseline, Update(component="gateway", version="1.0")), beside(3)
-    )
+    back = add_planned_update(add_planned_update(baseline, Update(component="gateway", version="1.0")), beside(3))
     assert appraise(Host(1, 2).says(), PINNED, back).evidence is AttestationEvidence.HOLDS
 
 
@@ -259,8 +241,6 @@ def test_the_configuration_of_every_component_is_attested_until_its_removal() ->
         (Host(program=2), AttestationEvidence.CONTRADICTS),
     ],
 )
-def test_an_uninspected_component_proves_nothing_and_hides_nothing(
-    host: Host, evidence: AttestationEvidence
-) -> None:
+def test_an_uninspected_component_proves_nothing_and_hides_nothing(host: Host, evidence: AttestationEvidence) -> None:
     statement = host._replace(db=format_digest(NOT_INSPECTED)).says()
     assert appraise(statement, PINNED, first_baseline()).evidence is evidence

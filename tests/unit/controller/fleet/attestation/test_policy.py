@@ -9,11 +9,7 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import (
-    DEFAULT_INTERVAL_MS,
-    appraise,
-    resolve_attestation_policy,
-)
+from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, appraise, resolve_attestation_policy
 from controller.fleet.attestation.states import AttestationEvidence
 from federation.events.aspects import ATTESTATION_POLICY
 from souverix.v1 import attestation_pb2
@@ -29,17 +25,13 @@ NOTHING = attestation_pb2.FAILURE_ACTION_NOTHING
 def tree() -> MemoryController:
     """The root with region-a below it."""
     root = root_controller()
-    root.declare(
-        "region-a", ROOT, MemoryController("region-a-control", "region-a", root.root_signer)
-    )
+    root.declare("region-a", ROOT, MemoryController("region-a-control", "region-a", root.root_signer))
     return root
 
 
 def declare(root: MemoryController, domain: str, spec: Spec) -> None:
     root.submit(
-        lambda proposal: proposal.write(
-            domain, f"domains/{domain}", ATTESTATION_POLICY, spec, principal="user:test"
-        )
+        lambda proposal: proposal.write(domain, f"domains/{domain}", ATTESTATION_POLICY, spec, principal="user:test")
     )
 
 
@@ -50,10 +42,7 @@ def rule(register: str, *allowed: int) -> Any:
 def test_nothing_is_required_without_a_policy() -> None:
     expected = resolve_attestation_policy(tree().state, "region-a")
     assert not expected.has_expectations
-    assert (expected.interval_ms, expected.max_age_ms) == (
-        DEFAULT_INTERVAL_MS,
-        3 * DEFAULT_INTERVAL_MS,
-    )
+    assert (expected.interval_ms, expected.max_age_ms) == (DEFAULT_INTERVAL_MS, 3 * DEFAULT_INTERVAL_MS)
     assert expected.on_failure == ATTENTION
 
 
@@ -80,19 +69,14 @@ def test_policies_combine_and_the_strictest_setting_wins() -> None:
             on_failure=NOTHING,
         ),
     )
-    above, below = (
-        resolve_attestation_policy(root.state, ROOT),
-        resolve_attestation_policy(root.state, "region-a"),
-    )
+    above, below = (resolve_attestation_policy(root.state, ROOT), resolve_attestation_policy(root.state, "region-a"))
     assert above.pinned == {"agent.program"}
     assert below.pinned == {"agent.program", "files"}
     assert (below.on_failure, below.max_age_ms) == (QUARANTINE, 900_000)
     # Twice within the time that a verification counts.
     assert below.interval_ms == 450_000
     for number in range(1, 5):
-        verdict = appraise(
-            said(KEY, **{"kernel": number, "agent.program": 1, "files": 1}), below, Baseline()
-        )
+        verdict = appraise(said(KEY, **{"kernel": number, "agent.program": 1, "files": 1}), below, Baseline())
         assert (verdict.evidence is AttestationEvidence.HOLDS) == (number == 2)
 
 
@@ -117,7 +101,4 @@ def test_statement_that_passes_in_a_child_never_fails_in_its_parent() -> None:
         for measured in itertools.product(range(4), repeat=3):
             statement = said(KEY, **dict(zip(registers, measured, strict=True)))
             if appraise(statement, below, baseline).evidence is AttestationEvidence.HOLDS:
-                assert (
-                    appraise(statement, above, baseline).evidence
-                    is not AttestationEvidence.CONTRADICTS
-                )
+                assert appraise(statement, above, baseline).evidence is not AttestationEvidence.CONTRADICTS

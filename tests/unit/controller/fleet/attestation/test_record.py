@@ -7,11 +7,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import (
-    AttestationVerdict,
-    EffectiveAttestationPolicy,
-    appraise,
-)
+from controller.fleet.attestation.policy import AttestationVerdict, EffectiveAttestationPolicy, appraise
 from controller.fleet.attestation.record import (
     MAX_PARTS_SHOWN,
     build_next_record,
@@ -26,14 +22,7 @@ from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attestation_pb2, lifecycle_pb2
-from tests.unit.controller.fleet.attestation.attestations import (
-    KEY,
-    MAX_AGE_MS,
-    NOW_MS,
-    expected,
-    said,
-    value,
-)
+from tests.unit.controller.fleet.attestation.attestations import KEY, MAX_AGE_MS, NOW_MS, expected, said, value
 
 PINNED = Baseline({"r": value(1)}, KEY)
 ATTENTION = attestation_pb2.FAILURE_ACTION_ATTENTION
@@ -45,9 +34,7 @@ def came(number: int, demands: EffectiveAttestationPolicy | None = None) -> Atte
     return appraise(statement, demands or expected("r"), PINNED)
 
 
-def record(
-    before: Any, evidence: AttestationVerdict, now_ms: int = NOW_MS, demand_ms: int | None = None
-) -> Any:
+def record(before: Any, evidence: AttestationVerdict, now_ms: int = NOW_MS, demand_ms: int | None = None) -> Any:
     return build_next_record(before, evidence, expected("r"), now_ms, "c", demand_ms)
 
 
@@ -141,10 +128,7 @@ def test_new_measurements_are_recorded_even_if_not_required() -> None:
 
 def test_missing_response_is_recorded_for_a_node_that_never_attested() -> None:
     silent = record(None, AttestationVerdict(AttestationEvidence.SILENT))
-    assert (silent.state, silent.reason) == (
-        Integrity.UNKNOWN,
-        "NO_ANSWER",
-    )
+    assert (silent.state, silent.reason) == (Integrity.UNKNOWN, "NO_ANSWER")
     assert record(verified(), AttestationVerdict(AttestationEvidence.SILENT), NOW_MS + 1) is None
 
 
@@ -177,9 +161,7 @@ def test_a_verified_node_is_not_quarantined() -> None:
 
 def quarantined() -> lifecycle_pb2.LifecycleState:
     entry = record(verified(), came(2), NOW_MS + 1)
-    asked = build_quarantine_request(
-        entry, None, expected("r", on_failure=QUARANTINE), is_fresh=True, principal="c"
-    )
+    asked = build_quarantine_request(entry, None, expected("r", on_failure=QUARANTINE), is_fresh=True, principal="c")
     assert asked is not None
     return apply_transition(None, asked, NOW_MS + 1)
 
@@ -195,9 +177,7 @@ def test_release_requires_a_new_verification_or_an_override() -> None:
             apply_transition(held, release(verified_ms=too_early_ms), NOW_MS + 9)
     freed = apply_transition(held, release(verified_ms=NOW_MS + 2), NOW_MS + 9)
     assert (freed.phase, freed.requires_attestation) == (LifecycleStage.ACTIVE.phase, False)
-    assert (
-        apply_transition(held, release(overrides_attestation=True), NOW_MS + 9).phase == freed.phase
-    )
+    assert apply_transition(held, release(overrides_attestation=True), NOW_MS + 9).phase == freed.phase
 
 
 def test_release_from_an_unrelated_quarantine_requires_no_attestation() -> None:
@@ -208,9 +188,7 @@ def test_release_from_an_unrelated_quarantine_requires_no_attestation() -> None:
 
 def test_override_is_valid_only_for_a_quarantine_release() -> None:
     with pytest.raises(InvalidWrite, match="override_attestation"):
-        apply_transition(
-            None, TransitionRequest(LifecycleTrigger.ENROLL, overrides_attestation=True), NOW_MS
-        )
+        apply_transition(None, TransitionRequest(LifecycleTrigger.ENROLL, overrides_attestation=True), NOW_MS)
 
 
 def test_node_measurements_cannot_flood_the_log() -> None:

@@ -8,12 +8,7 @@ from collections.abc import Callable
 import pytest
 from google.protobuf.message import DecodeError
 
-from controller.fleet.attestation.statement import (
-    MAX_EVENTS,
-    MAX_REGISTERS,
-    StatementRejected,
-    verify_statement,
-)
+from controller.fleet.attestation.statement import MAX_EVENTS, MAX_REGISTERS, StatementRejected, verify_statement
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extend_register, statement_message
@@ -98,16 +93,7 @@ def _other_key(said: Statement) -> None:
 
 
 @pytest.mark.parametrize(
-    "change",
-    [
-        _other_nonce,
-        _other_time,
-        _other_value,
-        _other_part_name,
-        _register_less,
-        _register_more,
-        _other_key,
-    ],
+    "change", [_other_nonce, _other_time, _other_value, _other_part_name, _register_less, _register_more, _other_key]
 )
 def test_modifying_any_field_invalidates_the_statement(change: Callable[[Statement], None]) -> None:
     said = signed(unsigned(a=[b"\x01" * 32]))

@@ -6,30 +6,18 @@ import itertools
 
 import pytest
 
-from controller.fleet.attestation.states import (
-    TRANSITIONS,
-    AttestationEvidence,
-    Integrity,
-    next_integrity_state,
-)
+from controller.fleet.attestation.states import TRANSITIONS, AttestationEvidence, Integrity, next_integrity_state
 from souverix.v1 import supply_chain_pb2
 
 
 def test_state_values_match_the_wire_format() -> None:
-    names = {
-        Integrity.NEVER_ATTESTED: "UNSPECIFIED",
-        **{state: state.name for state in Integrity if state},
-    }
+    names = {Integrity.NEVER_ATTESTED: "UNSPECIFIED", **{state: state.name for state in Integrity if state}}
     for state, name in names.items():
         assert supply_chain_pb2.IntegrityState.Value(f"INTEGRITY_STATE_{name}") == state
 
 
-@pytest.mark.parametrize(
-    ("state", "evidence"), list(itertools.product(Integrity, AttestationEvidence))
-)
-def test_transition_for_every_state_and_evidence(
-    state: Integrity, evidence: AttestationEvidence
-) -> None:
+@pytest.mark.parametrize(("state", "evidence"), list(itertools.product(Integrity, AttestationEvidence)))
+def test_transition_for_every_state_and_evidence(state: Integrity, evidence: AttestationEvidence) -> None:
     after = next_integrity_state(state, evidence)
     match evidence:
         case AttestationEvidence.HOLDS:

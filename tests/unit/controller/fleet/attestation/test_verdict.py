@@ -6,20 +6,10 @@ import itertools
 import random
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import (
-    accept_measurements,
-    appraise,
-    find_forbidden_registers,
-)
+from controller.fleet.attestation.policy import accept_measurements, appraise, find_forbidden_registers
 from controller.fleet.attestation.states import AttestationEvidence
 from souverix.v1 import attestation_pb2
-from tests.unit.controller.fleet.attestation.attestations import (
-    KEY,
-    OTHER_KEY,
-    expected,
-    said,
-    value,
-)
+from tests.unit.controller.fleet.attestation.attestations import KEY, OTHER_KEY, expected, said, value
 
 MISSING = attestation_pb2.FINDING_REASON_MISSING
 NOT_ALLOWED = attestation_pb2.FINDING_REASON_NOT_ALLOWED
@@ -49,14 +39,10 @@ def test_single_register_is_appraised_as_specified() -> None:
         judge_register(*case)
 
 
-def judge_register(
-    measured: int | None, allowed: set[int] | None, pinned: bool, baseline: int | None
-) -> None:
+def judge_register(measured: int | None, allowed: set[int] | None, pinned: bool, baseline: int | None) -> None:
     registers = {"r": measured} if measured is not None else {}
     statement = said(KEY, **registers)
-    demands = expected(
-        *(["r"] if pinned else []), rules={"r": allowed} if allowed is not None else {}
-    )
+    demands = expected(*(["r"] if pinned else []), rules={"r": allowed} if allowed is not None else {})
     held = Baseline({"r": value(baseline)} if baseline is not None else {}, KEY)
     verdict = appraise(statement, demands, held)
     wrong = wrong_by_definition(measured, allowed, pinned=pinned, baseline=baseline)
@@ -111,13 +97,8 @@ def test_first_key_is_pinned_on_success_and_a_different_key_fails() -> None:
 
 def test_key_is_pinned_again_after_a_reset_and_registers_stay_pinned() -> None:
     held = Baseline({"r": value(1)}, b"")
-    assert appraise(said(OTHER_KEY, r=1), expected("r"), held).new_baseline == Baseline(
-        {"r": value(1)}, OTHER_KEY
-    )
-    assert (
-        appraise(said(OTHER_KEY, r=2), expected("r"), held).evidence
-        is AttestationEvidence.CONTRADICTS
-    )
+    assert appraise(said(OTHER_KEY, r=1), expected("r"), held).new_baseline == Baseline({"r": value(1)}, OTHER_KEY)
+    assert appraise(said(OTHER_KEY, r=2), expected("r"), held).evidence is AttestationEvidence.CONTRADICTS
 
 
 def test_newly_pinned_register_takes_its_value_from_the_next_statement() -> None:

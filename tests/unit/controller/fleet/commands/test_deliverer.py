@@ -25,13 +25,7 @@ from controller.fleet.commands.deliverer import (
     SendCancel,
     SendCommand,
 )
-from controller.fleet.commands.delivery import (
-    CommandAnswer,
-    Delivery,
-    DeliveryState,
-    DeliveryTarget,
-    Semantics,
-)
+from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
 from controller.fleet.commands.messages import CommandForNodes
 from souverix.v1 import command_pb2
 
@@ -57,47 +51,29 @@ def deliverer(rewound_ms: int | None = None) -> Deliverer:
 
 
 def command(
-    semantics: Semantics = Semantics.AT_LEAST_ONCE,
-    command_id: str = "c1",
-    nodes: tuple[str, ...] = ("n1",),
+    semantics: Semantics = Semantics.AT_LEAST_ONCE, command_id: str = "c1", nodes: tuple[str, ...] = ("n1",)
 ) -> CommandForNodes:
     action = command_pb2.Action(ping=command_pb2.Ping())
     return CommandForNodes("zone", command_id, action, semantics, nodes, EXPIRE_MS, NOW_MS - 10)
 
 
-def seen(
-    given: CommandForNodes, *, cancel: bool = False, **recorded: RecordedDelivery
-) -> CommandSeen:
+def seen(given: CommandForNodes, *, cancel: bool = False, **recorded: RecordedDelivery) -> CommandSeen:
     return CommandSeen(given, recorded, cancel)
 
 
 def states(effects: list[Effect]) -> list[tuple[str, DeliveryState, str]]:
     return [
-        (e.delivery.target.node, e.delivery.state, e.delivery.reason)
-        for e in effects
-        if isinstance(e, RecordDelivery)
+        (e.delivery.target.node, e.delivery.state, e.delivery.reason) for e in effects if isinstance(e, RecordDelivery)
     ]
 
 
 def sent(effects: list[Effect]) -> list[tuple[str, str, int]]:
-    return [
-        (e.target.node, e.target.command_id, e.attempt)
-        for e in effects
-        if isinstance(e, SendCommand)
-    ]
+    return [(e.target.node, e.target.command_id, e.attempt) for e in effects if isinstance(e, SendCommand)]
 
 
 def dispatched(*, mine: bool, semantics: Semantics) -> RecordedDelivery:
     delivery = Delivery(
-        DeliveryTarget("zone", "c1", "n1"),
-        S.DISPATCHED,
-        "",
-        1,
-        NOW_MS - 5,
-        NOW_MS - 5,
-        None,
-        False,
-        TOKEN,
+        DeliveryTarget("zone", "c1", "n1"), S.DISPATCHED, "", 1, NOW_MS - 5, NOW_MS - 5, None, False, TOKEN
     )
     return RecordedDelivery(delivery, mine, True)
 
@@ -223,9 +199,7 @@ def test_older_at_most_once_command_is_indeterminate_and_unsent_after_log_rollba
 def test_command_queued_by_this_incarnation_is_sent_after_log_rollback() -> None:
     core = deliverer(rewound_ms=NOW_MS)
     core.step(opened("n1", "zone"), NOW_MS)
-    waiting = RecordedDelivery(
-        Delivery(DeliveryTarget("zone", "c1", "n1"), update_ms=NOW_MS), False, True
-    )
+    waiting = RecordedDelivery(Delivery(DeliveryTarget("zone", "c1", "n1"), update_ms=NOW_MS), False, True)
     assert len(sent(core.step(seen(command(Semantics.AT_MOST_ONCE), n1=waiting), NOW_MS))) == 1
 
 
@@ -270,9 +244,7 @@ def test_new_link_resends_the_cancel_but_not_the_command() -> None:
     core.step(seen(command()), NOW_MS)
     core.step(LinkClosed("n1"), NOW_MS)
     assert core.step(CancelSeen("zone", "c1"), NOW_MS) == []
-    assert core.step(opened("n1", "zone"), NOW_MS) == [
-        SendCancel(DeliveryTarget("zone", "c1", "n1"))
-    ]
+    assert core.step(opened("n1", "zone"), NOW_MS) == [SendCancel(DeliveryTarget("zone", "c1", "n1"))]
     assert core.tick(EXPIRE_MS - 1) == []
 
 
@@ -311,10 +283,7 @@ def test_result_racing_with_expiry_does_not_change_the_outcome() -> None:
     effects = core.tick(EXPIRE_MS)
     effects += core.step(answered(S.SUCCEEDED, stale), EXPIRE_MS)
     effects += core.step(answered(S.FAILED, stale), EXPIRE_MS)
-    assert states(effects) == [
-        ("n1", S.EXPIRED, "NO_ANSWER"),
-        ("n1", S.EXPIRED, "NO_ANSWER_THEN_SUCCEEDED"),
-    ]
+    assert states(effects) == [("n1", S.EXPIRED, "NO_ANSWER"), ("n1", S.EXPIRED, "NO_ANSWER_THEN_SUCCEEDED")]
 
 
 def test_result_for_an_unknown_command_is_not_acknowledged() -> None:
@@ -376,10 +345,7 @@ def test_timers_of_finished_deliveries_do_not_pile_up(monkeypatch: pytest.Monkey
     core.step(opened("n1", "zone"), NOW_MS)
     for i in range(2_500):
         core.step(seen(command(command_id=f"c{i}")), NOW_MS + 10 * i)
-        core.step(
-            Answered(DeliveryTarget("zone", f"c{i}", "n1"), CommandAnswer(S.SUCCEEDED), None),
-            NOW_MS + 10 * i,
-        )
+        core.step(Answered(DeliveryTarget("zone", f"c{i}", "n1"), CommandAnswer(S.SUCCEEDED), None), NOW_MS + 10 * i)
     assert core.open_count() == 0
     due_ms = core.next_due_ms()
     assert due_ms is None or due_ms > NOW_MS + 15_000
@@ -387,9 +353,7 @@ def test_timers_of_finished_deliveries_do_not_pile_up(monkeypatch: pytest.Monkey
 
 def test_nothing_is_sent_to_a_node_that_accepts_no_commands() -> None:
     signing_blocked = {"n1", "n2"}
-    core = Ticking(
-        TOKEN, None, lambda: 0.0, lambda domain, node, action: node not in signing_blocked
-    )
+    core = Ticking(TOKEN, None, lambda: 0.0, lambda domain, node, action: node not in signing_blocked)
     core.step(opened("n1", "zone"), NOW_MS)
     effects = core.step(seen(command(nodes=("n1", "n2", "n3"))), NOW_MS)
     assert states(effects) == [

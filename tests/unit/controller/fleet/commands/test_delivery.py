@@ -43,9 +43,7 @@ EXPECTED: dict[tuple[DeliveryState, DeliveryTrigger], DeliveryState | None] = {
 
 
 def answer_for(trigger: DeliveryTrigger) -> CommandAnswer | None:
-    return next(
-        (CommandAnswer(state) for state, known in ANSWER_TRIGGERS.items() if known is trigger), None
-    )
+    return next((CommandAnswer(state) for state, known in ANSWER_TRIGGERS.items() if known is trigger), None)
 
 
 def test_transitions_match_the_api_specification() -> None:
@@ -58,9 +56,7 @@ def test_transitions_match_the_api_specification() -> None:
 
 def test_every_transition_has_a_reason() -> None:
     assert all(transition.description for transition in TRANSITIONS.values())
-    assert all(
-        transition.reason == transition.reason.upper() for transition in TRANSITIONS.values()
-    )
+    assert all(transition.reason == transition.reason.upper() for transition in TRANSITIONS.values())
 
 
 def test_a_known_outcome_never_changes() -> None:
@@ -94,9 +90,7 @@ def test_late_result_is_stored_without_changing_the_state() -> None:
 
 
 def test_first_result_wins() -> None:
-    done = advance(
-        Delivery(TARGET, S.DISPATCHED), T.NODE_SUCCEEDED, NOW_MS, answer=CommandAnswer(S.SUCCEEDED)
-    )
+    done = advance(Delivery(TARGET, S.DISPATCHED), T.NODE_SUCCEEDED, NOW_MS, answer=CommandAnswer(S.SUCCEEDED))
     assert done is not None
     assert advance(done, T.NODE_FAILED, NOW_MS, answer=CommandAnswer(S.FAILED)) is None
 
@@ -122,15 +116,7 @@ def test_delivery_round_trips_through_protobuf(state: DeliveryState) -> None:
 
 def test_late_result_round_trips_through_protobuf() -> None:
     delivery = Delivery(
-        TARGET,
-        S.EXPIRED,
-        "NO_ANSWER_THEN_FAILED",
-        1,
-        1,
-        2,
-        CommandAnswer(S.EXPIRED, None, "x"),
-        True,
-        1,
+        TARGET, S.EXPIRED, "NO_ANSWER_THEN_FAILED", 1, 1, 2, CommandAnswer(S.EXPIRED, None, "x"), True, 1
     )
     assert delivery_from_message(TARGET.domain, delivery_to_message(delivery)) == delivery
 

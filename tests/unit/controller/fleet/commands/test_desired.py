@@ -45,9 +45,7 @@ def sent(controller: MemoryController) -> action_pb2.ResolvedConfig:
     return DesiredStates(controller.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply
 
 
-def evaluate(
-    controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: Any, name: str = "a"
-) -> None:
+def evaluate(controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: Any, name: str = "a") -> None:
     """Declares an artifact with a verdict."""
     verdict = artifact_pb2.ArtifactVerdict(
         state=state,
@@ -56,13 +54,7 @@ def evaluate(
         trust_digest=trust_digest(effective_policy(controller.state, ROOT)),
     )
     existence = facts_pb2.Existence(exists=True)
-    write(
-        controller,
-        f"artifacts/{name}",
-        existence=existence,
-        artifact=spec,
-        artifact_verdict=verdict,
-    )
+    write(controller, f"artifacts/{name}", existence=existence, artifact=spec, artifact_verdict=verdict)
 
 
 def test_a_policys_configuration_is_sent_with_the_policy() -> None:
@@ -122,18 +114,10 @@ def test_a_resolved_message_has_every_client_field(public: Any, resolved: Any) -
 def test_version_is_sent_with_its_content_only_if_admitted() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
-    assert sent(root).components[APP] == action_pb2.ResolvedComponent(
-        target_version="1.4.7", spec_digest=SPEC_DIGEST
-    )
-    spec = artifact_pb2.ArtifactSpec(
-        component=APP,
-        version="1.4.7",
-        digest=f"sha256:{'0' * 64}",
-    )
+    assert sent(root).components[APP] == action_pb2.ResolvedComponent(target_version="1.4.7", spec_digest=SPEC_DIGEST)
+    spec = artifact_pb2.ArtifactSpec(component=APP, version="1.4.7", digest=f"sha256:{'0' * 64}")
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
-    expected = action_pb2.ResolvedComponent(
-        target_version="1.4.7", payload_digest=spec.digest, spec_digest=SPEC_DIGEST
-    )
+    expected = action_pb2.ResolvedComponent(target_version="1.4.7", payload_digest=spec.digest, spec_digest=SPEC_DIGEST)
     expected.release.digest = expected.release.content.digest = spec.digest
     assert sent(root).components[APP] == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -162,16 +146,11 @@ def test_no_desired_state_is_pushed_while_the_window_is_closed() -> None:
     write(root, f"domains/{ROOT}", domain_spec=spec)
     opens_ms = SUNDAY_MS + 2 * HOUR_MS
     desired = DesiredStates(root.state)
-    assert desired.maintained_state(ROOT, "n1", SUNDAY_MS) == MaintainedState(
-        action_pb2.ResolvedConfig(), opens_ms
-    )
+    assert desired.maintained_state(ROOT, "n1", SUNDAY_MS) == MaintainedState(action_pb2.ResolvedConfig(), opens_ms)
     last_begin_ms = SUNDAY_MS + 4 * HOUR_MS - DEFAULT_UPDATE_S * 1000
     kept = desired.maintained_state(ROOT, "n1", opens_ms)
     assert (kept.apply.components[APP].target_version, kept.until_ms) == ("1.4.7", last_begin_ms)
-    assert (
-        desired.maintained_state(ROOT, "n1", last_begin_ms + 1000).apply
-        == action_pb2.ResolvedConfig()
-    )
+    assert desired.maintained_state(ROOT, "n1", last_begin_ms + 1000).apply == action_pb2.ResolvedConfig()
 
 
 def test_other_components_include_the_content_for_their_versions() -> None:
@@ -183,10 +162,7 @@ def test_other_components_include_the_content_for_their_versions() -> None:
     spec = artifact_pb2.ArtifactSpec(component="agent", version="1.5", digest=f"sha256:{'0' * 64}")
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED)
     apply = sent(root)
-    assert (apply.components[APP].target_version, apply.components[APP].payload_digest) == (
-        "1.5",
-        "",
-    )
+    assert (apply.components[APP].target_version, apply.components[APP].payload_digest) == ("1.5", "")
     agent = apply.components["agent"]
     assert (agent.target_version, agent.payload_digest) == ("1.5", spec.digest)
     assert agent.document["log"] == "debug"

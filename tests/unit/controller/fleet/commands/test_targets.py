@@ -5,28 +5,13 @@ from __future__ import annotations
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.commands.issuing import (
-    MAX_COMMAND_BYTES,
-    build_command_facts,
-    derive_command_id,
-)
-from controller.fleet.commands.targets import (
-    MAX_TARGETS,
-    delivered_domains,
-    delivering_controller,
-    resolve_targets,
-)
+from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, build_command_facts, derive_command_id
+from controller.fleet.commands.targets import MAX_TARGETS, delivered_domains, delivering_controller, resolve_targets
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-from tests.federation_fixture import (
-    ROOT,
-    START_MS,
-    MemoryController,
-    controller_below,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
 
 def create(controller: MemoryController, domain: str, *nodes: str, exists: bool = True) -> None:
@@ -81,9 +66,7 @@ def test_nodes_are_deduplicated_and_grouped_by_domain(root: MemoryController) ->
     assert placed == {"cluster-1": ("n3",), "edge-a1": ("n1",), ROOT: ("n0",)}
 
 
-def test_domain_target_selects_existing_nodes_and_optionally_the_subtree(
-    root: MemoryController,
-) -> None:
+def test_domain_target_selects_existing_nodes_and_optionally_the_subtree(root: MemoryController) -> None:
     assert resolve_targets(root.state, ROOT, within("edge-a1")) == {"edge-a1": ("n1", "n2")}
     assert resolve_targets(root.state, ROOT, within("edge-a1", subtree=True)) == {
         "edge-a1": ("n1", "n2"),
@@ -137,9 +120,7 @@ def test_command_too_large_for_a_commit_is_rejected() -> None:
     document = Struct()
     document.update({"x": "y" * 60_000})
     action = command_pb2.Action(
-        apply_config=command_pb2.ApplyConfig(
-            components={"app": command_pb2.ApplyComponent(document=document)}
-        )
+        apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
     )
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
     with pytest.raises(InvalidWrite, match="split the targets"):

@@ -21,13 +21,7 @@ from controller.fleet.commands.deliverer import (
     RecordedDelivery,
     SendCommand,
 )
-from controller.fleet.commands.delivery import (
-    CommandAnswer,
-    Delivery,
-    DeliveryState,
-    DeliveryTarget,
-    Semantics,
-)
+from controller.fleet.commands.delivery import CommandAnswer, Delivery, DeliveryState, DeliveryTarget, Semantics
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.window import MAX_HOLD_MS, MAX_SLOTS
 from souverix.v1 import command_pb2
@@ -90,11 +84,7 @@ class Zone:
     def fail_over(self) -> None:
         self.core, self.links, log = Deliverer(2, None, lambda: 0.0), {}, self.log
         for name, seen in self.commands.items():
-            known = {
-                t.node: RecordedDelivery(d, False, True)
-                for t, d in log.items()
-                if t.command_id == name
-            }
+            known = {t.node: RecordedDelivery(d, False, True) for t, d in log.items() if t.command_id == name}
             self.step(CommandSeen(seen.command, known, seen.cancel_requested))
 
 
@@ -137,10 +127,7 @@ def test_cancel_stops_queued_deliveries() -> None:
     zone.step(CancelSeen("zone", name))
     zone.run(MAX_HOLD_MS)
     states = Counter(each.state for each in zone.log.values())
-    assert states == {
-        DeliveryState.DISPATCHED: MAX_SLOTS // 2,
-        DeliveryState.CANCELLED: MAX_SLOTS // 2,
-    }
+    assert states == {DeliveryState.DISPATCHED: MAX_SLOTS // 2, DeliveryState.CANCELLED: MAX_SLOTS // 2}
 
 
 _NODES = st.sampled_from([f"n{number}" for number in range(6)])
@@ -157,10 +144,7 @@ Happening = tuple[str, tuple[str, ...], int | None]
 
 def played(happenings: list[Happening], places: int) -> Zone:
     """Plays the happenings, each followed by some time. Then all nodes connect, and answer what they have got."""
-    with (
-        patch.object(window, "MAX_SLOTS", places),
-        patch.object(deliverer, "MAX_WORK_PER_TICK", places),
-    ):
+    with patch.object(window, "MAX_SLOTS", places), patch.object(deliverer, "MAX_WORK_PER_TICK", places):
         zone = Zone(6)
         for kind, nodes, duration_ms in happenings:
             happen(zone, kind, nodes)
@@ -198,9 +182,7 @@ def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
 @examples(percent=60)
 @given(_HAPPENINGS, st.sampled_from([1, 2, 5, MAX_SLOTS]))
 @example([("once", ("n0",), 0), ("fail over", ("n0",), None)], 1)
-def test_delivery_guarantees_hold_for_any_window_size(
-    happenings: list[Happening], places: int
-) -> None:
+def test_delivery_guarantees_hold_for_any_window_size(happenings: list[Happening], places: int) -> None:
     zone = played(happenings, places)
     links, first_sends = defaultdict(list), defaultdict(list)
     for send in zone.sends:
@@ -223,9 +205,7 @@ def test_delivery_guarantees_hold_for_any_window_size(
 
 @examples(percent=40)
 @given(_HAPPENINGS)
-def test_window_does_not_change_the_outcome_of_repeatable_commands(
-    happenings: list[Happening],
-) -> None:
+def test_window_does_not_change_the_outcome_of_repeatable_commands(happenings: list[Happening]) -> None:
     uncancelled = [each for each in happenings if each[0] not in ("once", "cancel")]
     narrow, unlimited = (played(uncancelled, places).log for places in (2, 10**9))
     assert {t: d.state for t, d in narrow.items()} == {t: d.state for t, d in unlimited.items()}

@@ -13,10 +13,7 @@ from controller.fleet.connectivity.table import MAX_RTT_S, ConnectivityTable, Di
 @pytest.mark.parametrize(("rtt_s", "mode"), [(0.6, Mode.LIVE), (5.0, Mode.DELAYED)])
 def test_handshake_determines_the_initial_mode(backlog: int, rtt_s: float, mode: Mode) -> None:
     table = ConnectivityTable()
-    changes = [
-        table.record_connect("n1", "zone", backlog, 0.0, rtt_s),
-        table.record_replay_complete("n1", 1.0, rtt_s),
-    ]
+    changes = [table.record_connect("n1", "zone", backlog, 0.0, rtt_s), table.record_replay_complete("n1", 1.0, rtt_s)]
     modes = [change.mode for change in changes if change]
     assert modes == ([Mode.RETURNING, mode] if backlog else [mode])
 

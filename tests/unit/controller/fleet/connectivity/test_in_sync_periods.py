@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.connectivity.peer_links import (
-    MAX_SPANS,
-    InSyncPeriod,
-    append_period,
-    known_until_s,
-)
+from controller.fleet.connectivity.peer_links import MAX_SPANS, InSyncPeriod, append_period, known_until_s
 
 
 def test_freshness_beyond_a_link_uses_the_last_sufficiently_long_period() -> None:

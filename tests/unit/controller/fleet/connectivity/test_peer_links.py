@@ -42,18 +42,14 @@ EXPECTED = {
 
 @pytest.mark.parametrize("state", PeerLinkState)
 @pytest.mark.parametrize("evidence", PeerEvidence)
-def test_transition_for_every_state_and_evidence(
-    state: PeerLinkState, evidence: PeerEvidence
-) -> None:
+def test_transition_for_every_state_and_evidence(state: PeerLinkState, evidence: PeerEvidence) -> None:
     transition = TRANSITIONS.get((state, evidence))
     assert (transition.to if transition is not None else None) == EXPECTED.get((state, evidence))
 
 
 def test_state_values_match_the_wire_format() -> None:
     assert {s.name: int(s) for s in (UP, DOWN)} == {
-        name.removeprefix("PEER_LINK_STATE_"): number
-        for name, number in facts_pb2.PeerLinkState.items()
-        if number
+        name.removeprefix("PEER_LINK_STATE_"): number for name, number in facts_pb2.PeerLinkState.items() if number
     }
 
 
@@ -123,11 +119,7 @@ def test_brief_connection_updates_the_last_contact_of_a_down_link() -> None:
     assert gone(links, 21.0) is None
     change = gone(links, 31.0)
     assert change is not None
-    assert (change.state, change.reason, change.heard_s) == (
-        DOWN,
-        "scheduled_connection_closed",
-        20.0,
-    )
+    assert (change.state, change.reason, change.heard_s) == (DOWN, "scheduled_connection_closed", 20.0)
     assert gone(links, 60.0) is None
 
 
@@ -217,9 +209,7 @@ def test_connection_that_leaves_a_backlog_does_not_advance_freshness() -> None:
 def test_periodic_sync_with_a_backlog_is_recorded_with_its_end_time() -> None:
     links = watched(SCHEDULED)
     draining(links, 100.0)
-    change = links.update(
-        CHILD, PeerContact(100.5, None, NextSync.after(900, 100.5)), LIMIT_S, 101.0
-    )
+    change = links.update(CHILD, PeerContact(100.5, None, NextSync.after(900, 100.5)), LIMIT_S, 101.0)
     assert change is not None
     assert (change.state, change.heard_s) == (SCHEDULED, 100.5)
 

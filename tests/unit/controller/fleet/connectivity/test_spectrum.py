@@ -11,11 +11,7 @@ E, M = LinkEvidence, Mode
 
 #: Where evidence leads; what is not here changes nothing.
 EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
-    M.UNKNOWN: {
-        E.LINKED: M.LIVE,
-        E.LINKED_HIGH_LATENCY: M.DELAYED,
-        E.LINKED_WITH_BACKLOG: M.RETURNING,
-    },
+    M.UNKNOWN: {E.LINKED: M.LIVE, E.LINKED_HIGH_LATENCY: M.DELAYED, E.LINKED_WITH_BACKLOG: M.RETURNING},
     M.LIVE: {
         E.LINKED_WITH_BACKLOG: M.RETURNING,
         E.ROUND_TRIP_LONG: M.DELAYED,
@@ -43,11 +39,7 @@ EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
         E.LINKED_WITH_BACKLOG: M.RETURNING,
         E.SILENT_TOO_LONG: M.DISCONNECTED,
     },
-    M.DISCONNECTED: {
-        E.LINKED: M.LIVE,
-        E.LINKED_HIGH_LATENCY: M.DELAYED,
-        E.LINKED_WITH_BACKLOG: M.RETURNING,
-    },
+    M.DISCONNECTED: {E.LINKED: M.LIVE, E.LINKED_HIGH_LATENCY: M.DELAYED, E.LINKED_WITH_BACKLOG: M.RETURNING},
     M.RETURNING: {
         E.BACKLOG_ARRIVES: M.REPLAYING,
         E.BACKLOG_REPLAYED: M.LIVE,
@@ -69,9 +61,7 @@ for each in set(Mode) - {M.EDGE_CACHED}:
 @pytest.mark.parametrize("mode", Mode)
 def test_transition_for_every_mode_and_evidence(mode: Mode) -> None:
     transitions = {evidence: TRANSITIONS.get((mode, evidence)) for evidence in LinkEvidence}
-    assert {e: transition.to for e, transition in transitions.items() if transition} == EXPECTED[
-        mode
-    ]
+    assert {e: transition.to for e, transition in transitions.items() if transition} == EXPECTED[mode]
 
 
 def test_every_transition_has_a_reason_code_and_a_description() -> None:

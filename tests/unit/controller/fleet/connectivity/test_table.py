@@ -11,13 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.connectivity.due import CONNECT_ROUND_TRIPS
-from controller.fleet.connectivity.spectrum import (
-    TRANSITIONS,
-    VISIT_COMPLETE,
-    LinkEvidence,
-    Mode,
-    Thresholds,
-)
+from controller.fleet.connectivity.spectrum import TRANSITIONS, VISIT_COMPLETE, LinkEvidence, Mode, Thresholds
 from controller.fleet.connectivity.table import (
     INITIAL_ROWS,
     RTT_WEIGHT,
@@ -108,11 +102,7 @@ def test_closed_link_is_reported_as_lost_with_its_cause_after_the_grace_period()
     table.record_disconnect("n1", LOST, 100.0, stopped=False)
     assert swept(table, 109.9) == []
     (change,) = swept(table, 110.0)
-    assert (change.previous_mode, change.mode, change.reason) == (
-        Mode.LIVE,
-        Mode.AUTONOMOUS,
-        "connection_lost",
-    )
+    assert (change.previous_mode, change.mode, change.reason) == (Mode.LIVE, Mode.AUTONOMOUS, "connection_lost")
     assert "the stream broke" in change.evidence
     assert "limit 10 s" in change.evidence
     assert change.last_seen_s == 0.0
@@ -209,11 +199,7 @@ def test_missed_connection_is_overdue_and_silence_is_measured_from_its_due_time(
     visit(table, -5.0, interval_s=5000.0)
     assert swept(table, 5499.0) == []
     (change,) = swept(table, 5500.0)
-    assert (change.mode, change.reason, change.expected_s) == (
-        Mode.AUTONOMOUS,
-        "contact_overdue",
-        5000.0,
-    )
+    assert (change.mode, change.reason, change.expected_s) == (Mode.AUTONOMOUS, "contact_overdue", 5000.0)
     assert swept(table, 5999.0) == []
     assert [change.mode for change in swept(table, 6000.0)] == [Mode.DISCONNECTED]
 
@@ -294,9 +280,7 @@ def test_table_grows_and_reuses_rows() -> None:
 
 
 @given(st.lists(st.floats(0.1, 9.9), min_size=1, max_size=60), st.floats(0.01, 5.0))
-def test_flapping_within_the_grace_period_changes_nothing(
-    gaps_s: list[float], stay_s: float
-) -> None:
+def test_flapping_within_the_grace_period_changes_nothing(gaps_s: list[float], stay_s: float) -> None:
     table = linked_table()
     now_s = 1.0
     for gap_s in gaps_s:
@@ -310,9 +294,7 @@ def test_flapping_within_the_grace_period_changes_nothing(
 
 
 @given(st.floats(10.5, 300.0), st.floats(0.1, 50.0), st.integers(5, 30))
-def test_regular_flapping_is_not_mistaken_for_scheduled_connections(
-    gap_s: float, stay_s: float, rounds: int
-) -> None:
+def test_regular_flapping_is_not_mistaken_for_scheduled_connections(gap_s: float, stay_s: float, rounds: int) -> None:
     table = linked_table()
     now_s, changes = 0.0, []
     for _ in range(rounds):
@@ -326,9 +308,7 @@ def test_regular_flapping_is_not_mistaken_for_scheduled_connections(
 
 
 @given(st.lists(st.floats(0.71, 0.99), min_size=1, max_size=100), st.booleans())
-def test_round_trip_times_between_the_thresholds_change_nothing(
-    rtts_s: list[float], long: bool
-) -> None:
+def test_round_trip_times_between_the_thresholds_change_nothing(rtts_s: list[float], long: bool) -> None:
     table = linked_table()
     heartbeats(table, 5.0 if long else 0.8, 1.0, 40.0)
     before = mode_of(table)
@@ -343,9 +323,7 @@ def test_round_trip_times_between_the_thresholds_change_nothing(
 
 
 @given(st.lists(st.booleans(), min_size=10, max_size=80))
-def test_oscillating_round_trip_times_are_debounced(
-    swings: list[bool],
-) -> None:
+def test_oscillating_round_trip_times_are_debounced(swings: list[bool]) -> None:
     table = linked_table()
     moved_s = [0.0]
     for number, high in enumerate(swings):
@@ -379,11 +357,7 @@ class Model:
         if transition is None:
             return
         self.mode, self.turned_s = transition.to, None
-        if evidence in (
-            LinkEvidence.LINKED_ON_SCHEDULE,
-            LinkEvidence.CONNECTION_PROLONGED,
-            LinkEvidence.STOPPED,
-        ):
+        if evidence in (LinkEvidence.LINKED_ON_SCHEDULE, LinkEvidence.CONNECTION_PROLONGED, LinkEvidence.STOPPED):
             self.expected_s = None
         self.history.append((transition.to, now_s))
 
@@ -439,9 +413,7 @@ class Model:
             return
         self.turned_s = now_s if self.turned_s is None else self.turned_s
         if now_s - self.turned_s >= LIMITS.rtt_settle_s:
-            self.move(
-                LinkEvidence.ROUND_TRIP_LONG if long else LinkEvidence.ROUND_TRIP_SHORT, now_s
-            )
+            self.move(LinkEvidence.ROUND_TRIP_LONG if long else LinkEvidence.ROUND_TRIP_SHORT, now_s)
 
 
 STEP = st.tuples(
@@ -453,9 +425,7 @@ STEP = st.tuples(
 
 
 @given(st.lists(STEP, max_size=120))
-def test_sweep_matches_a_per_node_model(
-    steps: list[tuple[str, int, float, float]],
-) -> None:
+def test_sweep_matches_a_per_node_model(steps: list[tuple[str, int, float, float]]) -> None:
     table = ConnectivityTable(LIMITS)
     models = [Model() for _ in range(4)]
     seen: list[list[tuple[Mode, float]]] = [[] for _ in models]
@@ -471,23 +441,11 @@ def test_sweep_matches_a_per_node_model(
         linked = model.linked_s is not None
         if action in ("link", "visit") and not linked:
             model.link(now_s, action == "visit")
-            take(
-                [
-                    table.record_connect(
-                        node, "zone", 0, now_s, 0.0, INTERVAL_S * (action == "visit")
-                    )
-                ]
-            )
+            take([table.record_connect(node, "zone", 0, now_s, 0.0, INTERVAL_S * (action == "visit"))])
         elif action in ("leave", "stop") and linked:
             model.leave(now_s, action == "stop")
             gone = Disconnect("agent_stopped" if action == "stop" else "connection_lost", "")
-            take(
-                [
-                    table.record_disconnect(
-                        node, gone, now_s, stopped=action == "stop", return_s=now_s + INTERVAL_S
-                    )
-                ]
-            )
+            take([table.record_disconnect(node, gone, now_s, stopped=action == "stop", return_s=now_s + INTERVAL_S)])
         elif action == "hear" and linked:
             model.hear(rtt_s, now_s)
             table.record_heartbeat(node, rtt_s, 0, now_s)

@@ -37,19 +37,14 @@ def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
 
 
 @given(st.integers(0, 10**6), st.floats(1, 60))
-def test_agents_can_meet_every_timing_for_any_lease_duration(
-    nodes: int, lease_ttl_s: float
-) -> None:
+def test_agents_can_meet_every_timing_for_any_lease_duration(nodes: int, lease_ttl_s: float) -> None:
     timing = timing_of(nodes, lease_ttl_s)
     assert timing.interval_s == timing_of(nodes).interval_s
     assert timing.interval_s <= MAX_HEARTBEAT_FRACTION * timing.leader_silence_s + 1e-9
     assert lease_ttl_s <= timing.leader_silence_s <= MAX_SILENCE_LIMIT_S
     assert timing.spread_s <= MAX_SPREAD_S
     assert timing.leader_silence_s + timing.spread_s <= timing.failover_s
-    assert (
-        timing.node_silence_s + timing.adapt_thresholds(Thresholds()).autonomous_after_s
-        <= MAX_DETECTION_S
-    )
+    assert timing.node_silence_s + timing.adapt_thresholds(Thresholds()).autonomous_after_s <= MAX_DETECTION_S
 
 
 def test_assigned_heartbeat_interval_does_not_make_a_node_autonomous() -> None:

@@ -32,9 +32,7 @@ def ms(text: str) -> int:
 
 def window(text: str, *freezes: tuple[str, str]) -> ConstraintLevel:
     held = [
-        domain_pb2.ChangeFreeze(
-            start_time=timestamp(ms(begin)), end_time=timestamp(ms(end)), reason="r"
-        )
+        domain_pb2.ChangeFreeze(start_time=timestamp(ms(begin)), end_time=timestamp(ms(end)), reason="r")
         for begin, end in freezes
     ]
     return ConstraintLevel("domains/d", node_pb2.Constraints(maintenance_window=text), held)
@@ -109,9 +107,7 @@ def test_typical_duration_is_based_on_successful_updates() -> None:
     for minutes, state in ((3, succeeded), (5, succeeded), (6000, succeeded), (90, failed)):
         begin_ms = ms("01T00:00")
         component.updates.add(
-            state=state,
-            start_time=timestamp(begin_ms),
-            update_time=timestamp(begin_ms + minutes * MINUTE_MS),
+            state=state, start_time=timestamp(begin_ms), update_time=timestamp(begin_ms + minutes * MINUTE_MS)
         )
     assert estimate_update_s(report) == 5 * 60
     for update in component.updates:

@@ -21,9 +21,7 @@ def tree() -> MemoryController:
     return root
 
 
-def put_policy(
-    tree: MemoryController, domain: str, policy_id: str = "base", **spec: object
-) -> None:
+def put_policy(tree: MemoryController, domain: str, policy_id: str = "base", **spec: object) -> None:
     body = policy_pb2.PolicySpec(**spec)  # type: ignore[arg-type]
     tree.submit(lambda p: write_policy(p, domain, policy_id, body, principal="user:a"))
 
@@ -46,12 +44,8 @@ def effective(tree: MemoryController) -> EffectiveState:
     return effective_state(tree.state, "edge-a1", NODE)
 
 
-def test_nearer_policy_overrides_and_farther_policy_supplies_defaults(
-    tree: MemoryController,
-) -> None:
-    put_policy(
-        tree, ROOT, components=app("v1"), constraints=node_pb2.Constraints(requires_online=True)
-    )
+def test_nearer_policy_overrides_and_farther_policy_supplies_defaults(tree: MemoryController) -> None:
+    put_policy(tree, ROOT, components=app("v1"), constraints=node_pb2.Constraints(requires_online=True))
     put_policy(tree, "region-a", components=app("v2"))
 
     state = effective(tree)
@@ -64,9 +58,7 @@ def test_nearer_policy_overrides_and_farther_policy_supplies_defaults(
     }
 
 
-def test_enforced_upstream_policy_overrides_downstream_policies_and_the_node(
-    tree: MemoryController,
-) -> None:
+def test_enforced_upstream_policy_overrides_downstream_policies_and_the_node(tree: MemoryController) -> None:
     put_policy(tree, ROOT, components=app("v1"), enforced=True)
     put_policy(tree, "region-a", components=app("v2"), enforced=True)
     declare(tree, components=app("v3"))
@@ -93,15 +85,11 @@ def test_policy_applies_to_nodes_with_all_its_tags(tree: MemoryController) -> No
     assert app_of(effective(tree).desired).target_version == "v1"
 
 
-def test_referenced_policy_resolves_to_the_nearest_and_excludes_unenforced_ones(
-    tree: MemoryController,
-) -> None:
+def test_referenced_policy_resolves_to_the_nearest_and_excludes_unenforced_ones(tree: MemoryController) -> None:
     put_policy(tree, ROOT, "gold", components=app("v1"))
     put_policy(tree, "region-a", "gold", components=app("v2"))
     put_policy(tree, "edge-a1", "other", components=app("v9"))
-    put_policy(
-        tree, ROOT, "law", enforced=True, constraints=node_pb2.Constraints(min_battery_pct=30)
-    )
+    put_policy(tree, ROOT, "law", enforced=True, constraints=node_pb2.Constraints(min_battery_pct=30))
     declare(tree, policy="gold")
 
     state = effective(tree)
@@ -117,9 +105,7 @@ def test_deleted_policy_has_no_effect(tree: MemoryController) -> None:
     assert effective(tree).desired == node_pb2.DesiredState()
 
 
-@pytest.mark.parametrize(
-    ("mode", "keys"), [("UNSPECIFIED", "ab"), ("MERGE", "ab"), ("REPLACE", "b")]
-)
+@pytest.mark.parametrize(("mode", "keys"), [("UNSPECIFIED", "ab"), ("MERGE", "ab"), ("REPLACE", "b")])
 def test_configurations_merge_by_default(tree: MemoryController, mode: str, keys: str) -> None:
     put_policy(tree, ROOT, components=app("", {"a": 1}))
     declare(tree, components=app("", {"b": 2}), configuration_mode=f"CONFIGURATION_MODE_{mode}")
@@ -130,9 +116,7 @@ def test_configurations_merge_by_default(tree: MemoryController, mode: str, keys
 # Policies of one domain.
 
 
-def test_names_break_priority_ties_regardless_of_write_order(
-    tree: MemoryController,
-) -> None:
+def test_names_break_priority_ties_regardless_of_write_order(tree: MemoryController) -> None:
     put_policy(tree, "edge-a1", "zz", components=app("v1"))
     tree.now_ms += 1000
     put_policy(tree, "edge-a1", "aa", components=app("v2"))
@@ -182,9 +166,7 @@ def agent(version: str = "", **configuration: str) -> dict[str, node_pb2.Compone
     return {"agent": spec}
 
 
-def test_version_and_configuration_of_each_component_are_decided_separately(
-    tree: MemoryController,
-) -> None:
+def test_version_and_configuration_of_each_component_are_decided_separately(tree: MemoryController) -> None:
     put_policy(tree, ROOT, components=agent("1.4", log="debug"))
     put_policy(tree, "region-a", components=app("2.0") | agent("1.5"))
     declare(tree, components={"firmware": node_pb2.ComponentSpec(target_version="7")})
@@ -200,9 +182,7 @@ def test_version_and_configuration_of_each_component_are_decided_separately(
     }
 
 
-def test_enforced_version_applies_only_to_its_component(
-    tree: MemoryController,
-) -> None:
+def test_enforced_version_applies_only_to_its_component(tree: MemoryController) -> None:
     put_policy(tree, ROOT, enforced=True, components=agent("1.4"))
     put_policy(tree, "edge-a1", components=agent("1.5", log="info"))
     declare(tree, components=app("2.0") | agent("1.6"))
@@ -214,13 +194,8 @@ def test_enforced_version_applies_only_to_its_component(
 
 
 @pytest.mark.parametrize("enforced", [False, True])
-def test_removal_clears_a_component_version_unless_it_is_enforced(
-    tree: MemoryController, enforced: bool
-) -> None:
-    version, removal = (
-        node_pb2.ComponentSpec(target_version="1"),
-        node_pb2.ComponentSpec(updater="purged"),
-    )
+def test_removal_clears_a_component_version_unless_it_is_enforced(tree: MemoryController, enforced: bool) -> None:
+    version, removal = (node_pb2.ComponentSpec(target_version="1"), node_pb2.ComponentSpec(updater="purged"))
     put_policy(tree, ROOT, components={"web": version}, enforced=enforced)
     put_policy(tree, "edge-a1", components={"web": removal}, enforced=True)
     declare(tree, components={"web": removal})

@@ -42,9 +42,7 @@ class Zone:
         self.issued: list[Any] = []
 
     def write(self, subject: str, aspect: Aspect, body: Any) -> None:
-        self.controller.submit(
-            lambda p: p.write(ROOT, subject, aspect, body, principal="user:test")
-        )
+        self.controller.submit(lambda p: p.write(ROOT, subject, aspect, body, principal="user:test"))
         if self.controller.last_applied is not None:
             self.waiting.on_commit(self.controller.last_applied)
 
@@ -52,9 +50,7 @@ class Zone:
         record = tokens.Record(secret_hash=tokens.hash_secret(SECRET), create_principal="user:test")
         record.spec.CopyFrom(
             enrollment_pb2.JoinTokenSpec(
-                kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
-                expire_time=timestamp(self.now_ms + HOUR_MS),
-                **spec,
+                kind=enrollment_pb2.ENROLLMENT_KIND_NODE, expire_time=timestamp(self.now_ms + HOUR_MS), **spec
             )
         )
         presented = tokens.parse_token(tokens.format_token(ROOT, name, SECRET))
@@ -62,11 +58,7 @@ class Zone:
         return presented
 
     def comes(
-        self,
-        token: tokens.PresentedToken,
-        node: str = "n1",
-        key: bytes = b"k" * 32,
-        pending: int = 0,
+        self, token: tokens.PresentedToken, node: str = "n1", key: bytes = b"k" * 32, pending: int = 0
     ) -> EnrollmentDecision:
         """A machine comes, and what follows is written."""
         newcomer = TokenApplicant(node, token, key, "ipv4:192.0.2.7:4711")
@@ -123,8 +115,7 @@ def test_token_errors_are_specific_but_do_not_reveal_whether_the_id_exists(zone:
 
 
 @pytest.mark.parametrize(
-    "text",
-    ["", "a.b", "a.b.c", f"a.b.{'0' * 63}", f"A.b.{'0' * 64}", f"a.b.{'0' * 64}.d", "x" * 9999],
+    "text", ["", "a.b", "a.b.c", f"a.b.{'0' * 63}", f"A.b.{'0' * 64}", f"a.b.{'0' * 64}.d", "x" * 9999]
 )
 def test_malformed_token_is_not_parsed(text: str) -> None:
     with pytest.raises(EnrollmentRejected):
@@ -166,10 +157,7 @@ def test_pending_enrollment_is_admitted_once_approved(zone: Zone) -> None:
     assert zone.waiting.count_pending(ROOT, zone.now_ms) == 0
     assert zone.refusal(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
     outcome = zone.comes(token)
-    assert (outcome.stage, outcome.record.decide_principal) == (
-        EnrollmentStage.ISSUED,
-        "user:alice",
-    )
+    assert (outcome.stage, outcome.record.decide_principal) == (EnrollmentStage.ISSUED, "user:alice")
     with pytest.raises(WrongState):
         zone.decide(EnrollmentStep.REJECT)
 

@@ -62,9 +62,7 @@ class Zone:
             return
         if aspect == JOB:
             self.write(subject, EXISTENCE, exists=True)
-        self.submit(
-            lambda p: p.write(ZONE, subject, aspect, aspect.message(**fields), principal="user:a")
-        )
+        self.submit(lambda p: p.write(ZONE, subject, aspect, aspect.message(**fields), principal="user:a"))
 
     def report(
         self,
@@ -225,9 +223,7 @@ def test_each_node_is_published_once_an_hour_in_batches_that_are_spread_over_the
     ],
     ids=str,
 )
-def test_a_report_with_other_news_than_gauges_is_not_held(
-    zone: Zone, change: dict[str, Any]
-) -> None:
+def test_a_report_with_other_news_than_gauges_is_not_held(zone: Zone, change: dict[str, Any]) -> None:
     report = zone.report(**change)
     assert ACTUAL_STATE.read(zone.controller.state, ZONE, NODE) == report
 

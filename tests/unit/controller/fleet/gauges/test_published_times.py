@@ -16,9 +16,7 @@ from tests.unit.federation.session_wire import connected
 def hold_report(proposal: Proposal) -> None:
     proposal.write(ZONE, "nodes/n1", EXISTENCE, Existence(exists=True), principal="a")
     for number, aspect in enumerate((ACTUAL_STATE, LOCAL_REPORT), 1):
-        proposal.write(
-            ZONE, "nodes/n1", aspect, ActualState(), principal="a", report=("s", number, 1)
-        )
+        proposal.write(ZONE, "nodes/n1", aspect, ActualState(), principal="a", report=("s", number, 1))
 
 
 def test_a_backlog_that_ends_with_old_gauges_dates_from_its_newest_event() -> None:
@@ -26,9 +24,7 @@ def test_a_backlog_that_ends_with_old_gauges_dates_from_its_newest_event() -> No
     zone, region = tree.zone, tree.region
     zone.submit(hold_report)
     zone.now_ms += 1_800_000
-    newest = zone.submit(
-        lambda p: p.write(ZONE, "nodes/n2", ACTUAL_STATE, ActualState(), principal="a")
-    )
+    newest = zone.submit(lambda p: p.write(ZONE, "nodes/n2", ACTUAL_STATE, ActualState(), principal="a"))
     zone.submit(lambda p: publish_reports(p, [(ZONE, "nodes/n1")]))
     region.now_ms = zone.now_ms + 60_000
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.lifecycle.evidence import (
-    LifecycleEvidence,
-)
+from controller.fleet.lifecycle.evidence import LifecycleEvidence
 from controller.fleet.lifecycle.stages import LifecycleStage
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tests.components import running_app

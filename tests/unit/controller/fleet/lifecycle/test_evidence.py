@@ -19,22 +19,14 @@ from controller.fleet.lifecycle.evidence import (
     is_stable,
     will_report_become_current,
 )
-from controller.fleet.lifecycle.stages import (
-    TRANSITIONS,
-    LifecycleStage,
-    LifecycleTrigger,
-    get_lifecycle_stage,
-)
+from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from souverix.v1 import node_pb2
 from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, known
 
 T = LifecycleTrigger
 DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 HEALTHS: list[Any] = [None, *node_pb2.RuntimeHealth.values(), 99]
-BY_HEALTH: dict[str, Any] = {
-    "decided_by": "controller:c",
-    "previous_phase": LifecycleStage.ACTIVE.phase,
-}
+BY_HEALTH: dict[str, Any] = {"decided_by": "controller:c", "previous_phase": LifecycleStage.ACTIVE.phase}
 
 
 def at_once(facts: LifecycleEvidence, **automation: Any) -> list[LifecycleTrigger]:
@@ -50,10 +42,7 @@ def test_transition_for_every_stage_and_evidence() -> None:
     for case in itertools.product(LifecycleStage, [None, *Mode], HEALTHS):
         stage, mode, health = case
         facts = known(stage, mode, health, **BY_HEALTH)
-        serves = mode in CURRENT_REPORT_MODES and health in (
-            OK,
-            node_pb2.RUNTIME_HEALTH_UNSPECIFIED,
-        )
+        serves = mode in CURRENT_REPORT_MODES and health in (OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
         expected = []
         if stage is LifecycleStage.PROVISIONING and mode in ADMITTED_MODES:
             expected = [T.ENROLL, T.ACTIVATE] if serves else [T.ENROLL]
@@ -61,11 +50,7 @@ def test_transition_for_every_stage_and_evidence() -> None:
             expected = [T.ACTIVATE]
         assert at_once(facts) == expected, case
         towards = None
-        if (
-            stage is LifecycleStage.ACTIVE
-            and mode in CURRENT_REPORT_MODES
-            and health in (DEGRADED, FAILED)
-        ):
+        if stage is LifecycleStage.ACTIVE and mode in CURRENT_REPORT_MODES and health in (DEGRADED, FAILED):
             towards = T.DEGRADE
         elif stage is LifecycleStage.DEGRADED and mode in CURRENT_REPORT_MODES and health == OK:
             towards = T.RECOVER
@@ -87,9 +72,7 @@ def test_reasons_describe_the_evidence() -> None:
     enroll, activate = immediate_transitions(known(LifecycleStage.PROVISIONING), Automation())
     assert enroll.reason == "agent admitted: LIVE, first_contact"
     assert activate.reason == "agent reported health OK, app 1.2.3"
-    towards = find_pending_transition(
-        known(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5)
-    )
+    towards = find_pending_transition(known(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
     assert towards is not None
     assert (towards.after_s, towards.reason) == (5, "health FAILED for 5 s: disk full")
 

@@ -22,17 +22,9 @@ _SERVICE = {
     T.ENTER_UNSCHEDULED_MAINTENANCE: S.MAINTENANCE_UNSCHEDULED,
     T.QUARANTINE: S.QUARANTINED,
 }
-_OUT = {
-    T.START_DECOMMISSION: S.DECOMMISSIONING_GRACEFUL,
-    T.START_EMERGENCY_DECOMMISSION: S.DECOMMISSIONING_EMERGENCY,
-}
+_OUT = {T.START_DECOMMISSION: S.DECOMMISSIONING_GRACEFUL, T.START_EMERGENCY_DECOMMISSION: S.DECOMMISSIONING_EMERGENCY}
 _BEFORE_SERVICE = {T.QUARANTINE: S.QUARANTINED, T.REPLACE_HARDWARE: S.PROVISIONING}
-_MAINTENANCE = {
-    T.LEAVE_MAINTENANCE: S.ACTIVE,
-    T.QUARANTINE: S.QUARANTINED,
-    T.REPLACE_HARDWARE: S.PROVISIONING,
-    **_OUT,
-}
+_MAINTENANCE = {T.LEAVE_MAINTENANCE: S.ACTIVE, T.QUARANTINE: S.QUARANTINED, T.REPLACE_HARDWARE: S.PROVISIONING, **_OUT}
 
 #: Where transitions lead; what is not here is refused.
 EXPECTED: dict[LifecycleStage, dict[LifecycleTrigger, LifecycleStage]] = {
@@ -48,20 +40,13 @@ EXPECTED: dict[LifecycleStage, dict[LifecycleTrigger, LifecycleStage]] = {
     S.MAINTENANCE_SCHEDULED: _MAINTENANCE,
     S.MAINTENANCE_UNSCHEDULED: _MAINTENANCE,
     S.DEGRADED: {T.RECOVER: S.ACTIVE, **_SERVICE, **_OUT},
-    S.QUARANTINED: {
-        T.RELEASE_FROM_QUARANTINE: S.ACTIVE,
-        T.REPLACE_HARDWARE: S.PROVISIONING,
-        **_OUT,
-    },
+    S.QUARANTINED: {T.RELEASE_FROM_QUARANTINE: S.ACTIVE, T.REPLACE_HARDWARE: S.PROVISIONING, **_OUT},
     S.DECOMMISSIONING_GRACEFUL: {
         T.CONFIRM_DECOMMISSION_STEP: S.DECOMMISSIONING_GRACEFUL,
         T.RETIRE: S.RETIRED,
         T.START_EMERGENCY_DECOMMISSION: S.DECOMMISSIONING_EMERGENCY,
     },
-    S.DECOMMISSIONING_EMERGENCY: {
-        T.CONFIRM_DECOMMISSION_STEP: S.DECOMMISSIONING_EMERGENCY,
-        T.RETIRE: S.RETIRED,
-    },
+    S.DECOMMISSIONING_EMERGENCY: {T.CONFIRM_DECOMMISSION_STEP: S.DECOMMISSIONING_EMERGENCY, T.RETIRE: S.RETIRED},
     S.RETIRED: {T.CONFIRM_DECOMMISSION_STEP: S.RETIRED},
 }
 
@@ -69,16 +54,12 @@ EXPECTED: dict[LifecycleStage, dict[LifecycleTrigger, LifecycleStage]] = {
 @pytest.mark.parametrize("stage", LifecycleStage)
 def test_transition_for_every_stage_and_trigger(stage: LifecycleStage) -> None:
     transitions = {trigger: TRANSITIONS.get((stage, trigger)) for trigger in LifecycleTrigger}
-    assert {t: transition.to for t, transition in transitions.items() if transition} == EXPECTED[
-        stage
-    ]
+    assert {t: transition.to for t, transition in transitions.items() if transition} == EXPECTED[stage]
 
 
 def test_every_transition_has_a_reason_and_the_last_stage_is_terminal() -> None:
     assert all(transition.description for transition in TRANSITIONS.values())
-    left = {
-        before for (before, _), transition in TRANSITIONS.items() if transition.to is not before
-    }
+    left = {before for (before, _), transition in TRANSITIONS.items() if transition.to is not before}
     assert left == set(LifecycleStage) - {LifecycleStage.RETIRED}
 
 
@@ -98,9 +79,7 @@ def test_recorded_state_round_trips(stage: LifecycleStage) -> None:
 
 def test_unrecognized_states_default_to_their_phase() -> None:
     assert get_lifecycle_stage(None) is LifecycleStage.PROVISIONING
-    unheard = lifecycle_pb2.LifecycleState(
-        phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE, state="AUTONOMOUS_BUFFERING"
-    )
+    unheard = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE, state="AUTONOMOUS_BUFFERING")
     assert get_lifecycle_stage(unheard) is LifecycleStage.ACTIVE
     newer = lifecycle_pb2.LifecycleState(phase=99)  # type: ignore[arg-type]
     assert get_lifecycle_stage(newer) is LifecycleStage.QUARANTINED

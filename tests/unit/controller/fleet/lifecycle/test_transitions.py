@@ -28,9 +28,7 @@ def at(stage: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
 
 
 def test_transition_records_previous_stage_reason_and_author() -> None:
-    asked = TransitionRequest(
-        T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a"
-    )
+    asked = TransitionRequest(T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a")
     entered = apply_transition(at(LifecycleStage.MAINTENANCE_SCHEDULED), asked, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
     assert entered.previous_phase == lifecycle_pb2.LIFECYCLE_PHASE_UPDATING
@@ -64,10 +62,7 @@ def test_illegal_transition_error_lists_the_legal_ones() -> None:
         (TransitionRequest(T.START_EMERGENCY_DECOMMISSION), "reason"),
         (TransitionRequest(T.ENTER_MAINTENANCE), "expire_time"),
         (TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS), "expire_time"),
-        (
-            TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + MAX_MAINTENANCE_S * 1000 + 1),
-            "expire_time",
-        ),
+        (TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + MAX_MAINTENANCE_S * 1000 + 1), "expire_time"),
         (TransitionRequest(T.ENROLL, expire_ms=NOW_MS + HOUR_MS), "expire_time"),
         (TransitionRequest(T.CONFIRM_DECOMMISSION_STEP), "step"),
         (TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=UNHEARD_STEP), "step"),
@@ -81,20 +76,14 @@ def test_missing_required_fields_are_reported(asked: TransitionRequest, field: s
 
 
 def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
-    state = apply_transition(
-        at(LifecycleStage.ACTIVE), TransitionRequest(T.START_DECOMMISSION, "old"), NOW_MS
-    )
+    state = apply_transition(at(LifecycleStage.ACTIVE), TransitionRequest(T.START_DECOMMISSION, "old"), NOW_MS)
     for number, step in enumerate(CHECKLIST):
         with pytest.raises(WrongState) as early:
             apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS)
         assert len(early.value.metadata["missing"].split(",")) == len(CHECKLIST) - number
-        state = apply_transition(
-            state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS
-        )
+        state = apply_transition(state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
         with pytest.raises(WrongState, match="already"):
-            apply_transition(
-                state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS
-            )
+            apply_transition(state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
     retired = apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS)
     assert retired.phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
     assert list(retired.completed_steps) == list(CHECKLIST)
@@ -102,25 +91,16 @@ def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
 
 def test_an_emergency_needs_no_checklist() -> None:
     state = apply_transition(
-        at(LifecycleStage.ACTIVE),
-        TransitionRequest(T.START_EMERGENCY_DECOMMISSION, "stolen"),
-        NOW_MS,
+        at(LifecycleStage.ACTIVE), TransitionRequest(T.START_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS
     )
-    assert (
-        apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS).phase
-        == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
-    )
+    assert apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS).phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
 
 
 def test_emergency_wipe_stays_pending_until_confirmed() -> None:
-    wiped = TransitionRequest(
-        T.CONFIRM_DECOMMISSION_STEP, step=lifecycle_pb2.DECOMMISSION_STEP_WIPED
-    )
+    wiped = TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=lifecycle_pb2.DECOMMISSION_STEP_WIPED)
     moved = TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=CHECKLIST[0])
     state = apply_transition(
-        at(LifecycleStage.ACTIVE),
-        TransitionRequest(T.START_EMERGENCY_DECOMMISSION, "stolen"),
-        NOW_MS,
+        at(LifecycleStage.ACTIVE), TransitionRequest(T.START_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS
     )
     with pytest.raises(WrongState, match="only DECOMMISSION_STEP_WIPED"):
         apply_transition(state, moved, NOW_MS)

@@ -43,15 +43,9 @@ class Site:
 
     def write(self, version: str | None, **fields: Any) -> str:
         """Writes the policy, by default with a strategy. The version None deletes it."""
-        spec = (
-            None
-            if version is None
-            else policy_pb2.PolicySpec(components=app(version), **{"strategy": {}} | fields)
-        )
+        spec = None if version is None else policy_pb2.PolicySpec(components=app(version), **{"strategy": {}} | fields)
         return self.controller.submit(
-            lambda p: write_policy(
-                p, OWNER, "p", spec, principal="user:a", unconfirmed=self.domain != OWNER
-            )
+            lambda p: write_policy(p, OWNER, "p", spec, principal="user:a", unconfirmed=self.domain != OWNER)
         )
 
     def release(self, version: str) -> str:
@@ -64,21 +58,12 @@ class Site:
 
     def fail(self, revision: str, *, abort: bool, cause: str = "failure") -> bool:
         return self.mark(
-            marks.draft_stop,
-            revision,
-            self.domain,
-            cause=cause,
-            abort=abort,
-            reason="",
-            principal="c",
-            now_ms=1,
+            marks.draft_stop, revision, self.domain, cause=cause, abort=abort, reason="", principal="c", now_ms=1
         )
 
     def mark(self, change: Any, revision: str, *arguments: Any, **options: Any) -> bool:
         """Applies a function of `marks`, and returns whether it had something to write."""
-        draft = change(
-            self.controller.state, RolloutId(OWNER, "p", revision), *arguments, **options
-        )
+        draft = change(self.controller.state, RolloutId(OWNER, "p", revision), *arguments, **options)
         if draft is not None:
             (domain, subject, aspect), body = draft
             self.controller.submit(lambda p: p.write(domain, subject, aspect, body, principal="c"))
@@ -89,19 +74,12 @@ class Site:
         user = f"user:{self.domain}"
         return self.controller.submit(
             lambda p: draft_policy_action(
-                p,
-                partial(p.write, principal=user),
-                read_policy_history(p, OWNER, "p"),
-                request,
-                user,
-                p.wall_ms,
+                p, partial(p.write, principal=user), read_policy_history(p, OWNER, "p"), request, user, p.wall_ms
             )
         )
 
     def is_paused(self, revision: str) -> bool:
-        return marks.read_marks(
-            self.controller.state, RolloutId(OWNER, "p", revision), self.domain
-        ).is_paused
+        return marks.read_marks(self.controller.state, RolloutId(OWNER, "p", revision), self.domain).is_paused
 
     def sync(self, other: Site) -> None:
         self.controller.receive_from(other.controller)
@@ -130,13 +108,7 @@ def zone(owner: Site) -> Site:
 
 @pytest.mark.parametrize(
     "fields",
-    [
-        {"tags": ["x"]},
-        {"priority": 1},
-        {"enforced": True},
-        {"strategy": None},
-        {"strategy": {"needs_approval": True}},
-    ],
+    [{"tags": ["x"]}, {"priority": 1}, {"enforced": True}, {"strategy": None}, {"strategy": {"needs_approval": True}}],
 )
 def test_changing_the_snapshot_creates_a_revision(owner: Site, fields: dict[str, Any]) -> None:
     first = owner.write("1")
@@ -146,10 +118,7 @@ def test_changing_the_snapshot_creates_a_revision(owner: Site, fields: dict[str,
 def test_other_fields_apply_immediately_and_do_not_restart_an_aborted_rollout(owner: Site) -> None:
     stable, aborted = owner.release("1"), owner.write("2")
     owner.control("ABORT")
-    assert (
-        owner.write("2", strategy={"max_unavailable": 7}, constraints={"min_battery_pct": 9})
-        == aborted
-    )
+    assert owner.write("2", strategy={"max_unavailable": 7}, constraints={"min_battery_pct": 9}) == aborted
     history = owner.history
     assert owner.ids("current", "target") == [aborted, stable]
     assert history.strategy.max_unavailable == 7
@@ -165,9 +134,7 @@ def test_deletion_is_staged_and_recreation_continues_the_history(owner: Site) ->
 
 
 @pytest.mark.parametrize("strategy", [LAST_WRITE_WINS, MASTER_WINS])
-def test_the_latest_revision_follows_the_conflict_winner(
-    owner: Site, root: Site, strategy: Any
-) -> None:
+def test_the_latest_revision_follows_the_conflict_winner(owner: Site, root: Site, strategy: Any) -> None:
     owner.controller.set_strategy(OWNER, strategy)
     base = owner.release("1")
     owner.sync(root)
@@ -199,9 +166,7 @@ def test_nodes_keep_a_losing_edit_that_they_already_run(owner: Site, root: Site)
     assert owner.ids("current", "baseline") == [winner, loser]
 
 
-def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(
-    owner: Site, root: Site
-) -> None:
+def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(owner: Site, root: Site) -> None:
     owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
     base = owner.release("1")
     owner.sync(root)
@@ -255,10 +220,7 @@ def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: Site, zone: 
     revision = owner.write("1")
     owner.sync(zone)
     key = RolloutId(OWNER, "p", revision).key_in("zone")
-    forged = [
-        {"id": n, "domain": OWNER, "principal": "user:admin", "reason": "x" * 5000}
-        for n in range(3)
-    ]
+    forged = [{"id": n, "domain": OWNER, "principal": "user:admin", "reason": "x" * 5000} for n in range(3)]
     zone.controller.submit(lambda p: p.write(*key, key.aspect.message(stops=forged), principal="c"))
     owner.sync(zone)
     owner.mark(marks.draft_adoption, revision, OWNER)
@@ -298,15 +260,9 @@ def test_undo_skips_aborted_revisions_and_keeps_the_strategy(owner: Site) -> Non
     owner.control("ABORT")
     owner.write("3", tags=["x"], strategy={"max_unavailable": 3})
     owner.control("UNDO", skip_waves=True)
-    assert owner.history.spec == policy_pb2.PolicySpec(
-        components=app("1"), strategy={"max_unavailable": 3}
-    )
+    assert owner.history.spec == policy_pb2.PolicySpec(components=app("1"), strategy={"max_unavailable": 3})
     undo = owner.history.revisions[0]
-    assert (undo.record.cause, undo.skips_waves, undo.is_stable) == (
-        f"undo to {good}, skipping waves",
-        True,
-        False,
-    )
+    assert (undo.record.cause, undo.skips_waves, undo.is_stable) == (f"undo to {good}, skipping waves", True, False)
 
 
 def test_an_action_without_effect_is_an_error(owner: Site) -> None:

@@ -49,11 +49,7 @@ def state_revocation(
         spec.certificates.identity.issued_before.seconds = before_s
     if expire_s is not None:
         spec.expire_time.seconds = expire_s
-    by.submit(
-        lambda p: p.write(
-            domain, revocation_subject(spec.certificates), REVOCATION, spec, principal="user:a"
-        )
-    )
+    by.submit(lambda p: p.write(domain, revocation_subject(spec.certificates), REVOCATION, spec, principal="user:a"))
 
 
 def test_latest_of_concurrent_revocations_wins_in_any_order() -> None:
@@ -124,9 +120,7 @@ def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(d
     grant = build_key_grant(zone.state, root.name, "site", site.signer.public_key, 0)
     cap = build_cap(StreamId(domain, root.identity.origin, Lane.CONTROL), (1, 10**9), b"", 1)
 
-    zone.submit(
-        lambda p: p.write("site", f"controllers/{root.name}", KEY_GRANT, grant, principal="")
-    )
+    zone.submit(lambda p: p.write("site", f"controllers/{root.name}", KEY_GRANT, grant, principal=""))
     zone.submit(lambda p: p.write(*cap_key(domain, cap), cap, principal=""))
     root.receive_from(zone)
 
@@ -220,17 +214,11 @@ def test_value_that_contradicts_its_subject_does_not_undo_the_revocation() -> No
 
 
 @pytest.mark.parametrize(
-    "subject",
-    [f"revocations/sha256-{ONE}", "revocations/serial-1f", "revocations/identity-node-Edge_7.a-b"],
+    "subject", [f"revocations/sha256-{ONE}", "revocations/serial-1f", "revocations/identity-node-Edge_7.a-b"]
 )
 def test_revocation_subjects_are_distinguished_from_other_subjects(subject: str) -> None:
     assert is_revocation_subject(subject)
-    for false in (
-        subject + "/x",
-        subject.replace("revocations", "bindings"),
-        subject[:-1] + "é",
-        "",
-    ):
+    for false in (subject + "/x", subject.replace("revocations", "bindings"), subject[:-1] + "é", ""):
         assert not is_revocation_subject(false)
 
 

@@ -9,14 +9,7 @@ from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_stop
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    DESIRED_STATE,
-    DRIFT_WAIVER,
-    EXISTENCE,
-    NODE_SPEC,
-    PLACEMENT,
-)
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
@@ -52,10 +45,7 @@ def add_node(tree: MemoryController, subject: str, **spec: Any) -> None:
 
 
 def desire(
-    tree: MemoryController,
-    config: dict[str, Any] | None = None,
-    target_version: str = "",
-    **fields: Any,
+    tree: MemoryController, config: dict[str, Any] | None = None, target_version: str = "", **fields: Any
 ) -> None:
     """Writes the node's override. `config` and `target_version` are those of the component "app"."""
     components = app(target_version, config) | fields.pop("components", {})

@@ -26,18 +26,12 @@ def report(**web: Any) -> node_pb2.ActualState:
         ("removed", report(updater="files"), "drift"),
         ("files", report(updater="purged", updates=[{"reason": "unsigned"}]), "drift unsigned"),
         ("systemd", report(), "drift updater systemd is not allowed"),
-        (
-            "removed",
-            report(is_application=False),
-            "drift web is declared in the node's local configuration",
-        ),
+        ("removed", report(is_application=False), "drift web is declared in the node's local configuration"),
         ("files", node_pb2.ActualState(), "unknown"),
         ("files", report(updater=""), "unknown"),
     ],
 )
-def test_drift_and_rollouts_agree(
-    declared: str, actual: node_pb2.ActualState, verdict: str
-) -> None:
+def test_drift_and_rollouts_agree(declared: str, actual: node_pb2.ActualState, verdict: str) -> None:
     drift = drift_pb2.ComponentDrift(desired=declared)
     component = next(iter(actual.components), node_pb2.ComponentState(name="web"))
     is_known = compare_updater(actual, component, drift)

@@ -10,14 +10,7 @@ from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2
 from tests.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.fleet.twin.drift_steps import (
-    NODE,
-    desire,
-    put_policy,
-    report,
-    shown,
-    tree_with_node,
-)
+from tests.unit.controller.fleet.twin.drift_steps import NODE, desire, put_policy, report, shown, tree_with_node
 
 
 @pytest.fixture
@@ -37,9 +30,7 @@ def compliance(tree: MemoryController) -> tuple[str, float | None]:
     return state, found.score if found.HasField("score") else None
 
 
-def test_compliance_is_unknown_only_while_no_violation_is_known_and_a_rule_is_unchecked(
-    tree: MemoryController,
-) -> None:
+def test_compliance_is_unknown_only_while_no_violation_is_known_and_a_rule_is_unchecked(tree: MemoryController) -> None:
     assert compliance(tree) == ("NO_RULES", None)
     put_policy(tree, ROOT, config={"a": 1, "b": 1}, target_version="2.0")
     assert compliance(tree) == ("UNKNOWN", None)
@@ -53,9 +44,7 @@ def test_compliance_is_unknown_only_while_no_violation_is_known_and_a_rule_is_un
     assert compliance(tree) == ("UNKNOWN", None)
 
 
-def test_changed_files_violate_the_policy_that_declares_their_component(
-    tree: MemoryController,
-) -> None:
+def test_changed_files_violate_the_policy_that_declares_their_component(tree: MemoryController) -> None:
     put_policy(tree, ROOT, components={"web": {"target_version": "1"}})
     report(tree, components=[{"name": "web", "version": "1", "files": {}}])
     assert compliance(tree) == ("COMPLIANT", 1)
@@ -88,9 +77,7 @@ def test_pending_policy_changes_are_counted_once_per_component(tree: MemoryContr
 
 
 @pytest.mark.parametrize(("reported", "count"), [("files", 1), ("removed", 0)])
-def test_removal_is_pending_until_reported(
-    tree: MemoryController, reported: str, count: int
-) -> None:
+def test_removal_is_pending_until_reported(tree: MemoryController, reported: str, count: int) -> None:
     desire(tree, components={"web": {"updater": "removed"}})
     web = {"name": "web", "is_application": True, "updater": reported}
     report(tree, components=[web], applications={})

@@ -5,10 +5,7 @@ import hashlib
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import (
-    MAX_CACHED_BYTES,
-    compute_configuration_hash,
-)
+from controller.fleet.configuration_drift import MAX_CACHED_BYTES, compute_configuration_hash
 from federation.errors import InvalidWrite
 from souverix.trust.canonical_json import MAX_DEPTH
 
@@ -53,7 +50,4 @@ def test_large_and_repeated_documents_hash_consistently() -> None:
         made = struct({"a": "x" * size})
         spelled = '{"a":"' + "x" * size + '"}'
         expected = "sha256:" + hashlib.sha256(spelled.encode()).hexdigest()
-        assert [compute_configuration_hash(made), compute_configuration_hash(made)] == [
-            expected,
-            expected,
-        ]
+        assert [compute_configuration_hash(made), compute_configuration_hash(made)] == [expected, expected]

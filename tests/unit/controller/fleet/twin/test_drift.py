@@ -9,9 +9,7 @@ from hypothesis import strategies as st
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS
-from federation.events.aspects import (
-    ACTUAL_STATE,
-)
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
@@ -60,9 +58,7 @@ def test_node_that_never_reported_has_unknown_drift(tree: MemoryController) -> N
     ]
 
 
-def test_node_without_desired_state_is_in_spec_once_it_reports(
-    tree: MemoryController,
-) -> None:
+def test_node_without_desired_state_is_in_spec_once_it_reports(tree: MemoryController) -> None:
     report(tree, {"any": "thing"}, reported_version="0.1")
     assert shown(tree).state == IN_SPEC
 
@@ -80,11 +76,7 @@ def test_version_drift_reports_component_severity_and_impact(tree: MemoryControl
     found = shown(tree)
     assert list(found.version_drifts) == [
         drift_pb2.VersionDrift(
-            component="app",
-            desired="1.4.7",
-            actual="1.4.6",
-            severity=MEDIUM,
-            impact="missing_security_patch",
+            component="app", desired="1.4.7", actual="1.4.6", severity=MEDIUM, impact="missing_security_patch"
         )
     ]
     assert (found.state, found.severity, found.drifting_object_count) == (DRIFTING, MEDIUM, 1)
@@ -96,10 +88,10 @@ def test_configuration_drift_is_reported_per_field(tree: MemoryController) -> No
     report(tree, {"stir": {"enforcement_mode": "soft"}, "rate_limit": {"max_cps": 1500}, "x": "1"})
     found = shown(tree, later_ms=15 * 60_000)
     assert found.config_drift.objects == 2
-    assert [
-        (d.field, d.desired.string_value or d.desired.number_value)
-        for d in found.config_drift.details
-    ] == [("rate_limit.max_cps", 2000.0), ("stir.enforcement_mode", "hard")]
+    assert [(d.field, d.desired.string_value or d.desired.number_value) for d in found.config_drift.details] == [
+        ("rate_limit.max_cps", 2000.0),
+        ("stir.enforcement_mode", "hard"),
+    ]
     assert found.config_drift.stale_by.seconds == 15 * 60
     assert found.stale_by.seconds == 15 * 60
     assert found.score == 4.0
@@ -147,13 +139,7 @@ def test_policy_rules_set_defaults_and_severities(tree: MemoryController) -> Non
 def test_policy_drift_reports_version_staleness_and_compliance(tree: MemoryController) -> None:
     config = {f"f{number}": number for number in range(19)}
     put_policy(tree, "region-a", config=config, target_version="1.4.7", version="policy-v2.1")
-    report(
-        tree,
-        config | {"f3": "other"},
-        reported_version="1.4.7",
-        policy="base",
-        policy_version="policy-v2.0",
-    )
+    report(tree, config | {"f3": "other"}, reported_version="1.4.7", policy="base", policy_version="policy-v2.0")
     found = shown(tree, later_ms=17 * 3_600_000).policy_drift
     assert (found.policy_version, found.actual_version) == ("policy-v2.1", "policy-v2.0")
     assert (found.policy, found.actual_policy) == ("base", "base")
@@ -164,9 +150,7 @@ def test_policy_drift_reports_version_staleness_and_compliance(tree: MemoryContr
     assert shown(tree).drifting_object_count == 2
 
 
-def test_node_that_reports_no_policy_is_evaluated_against_the_rules(
-    tree: MemoryController,
-) -> None:
+def test_node_that_reports_no_policy_is_evaluated_against_the_rules(tree: MemoryController) -> None:
     put_policy(tree, ROOT, version="v2", target_version="1.0.0")
     report(tree, reported_version="1.0.0")
     assert shown(tree).state == IN_SPEC
@@ -186,9 +170,7 @@ def test_node_override_is_not_a_policy_rule(tree: MemoryController) -> None:
     assert not found.HasField("policy_drift")
 
 
-def test_wrong_active_policy_is_high_severity_and_missing_policy_is_unknown(
-    tree: MemoryController,
-) -> None:
+def test_wrong_active_policy_is_high_severity_and_missing_policy_is_unknown(tree: MemoryController) -> None:
     put_policy(tree, ROOT, policy="strict", version="v1")
     desire(tree, policy="strict")
     report(tree, policy="lax", policy_version="v1")
@@ -198,24 +180,14 @@ def test_wrong_active_policy_is_high_severity_and_missing_policy_is_unknown(
     assert (found.state, list(found.unknown_fields)) == (UNKNOWN, ["policy_version"])
 
 
-def test_waived_drift_is_listed_separately_until_the_waiver_expires(
-    tree: MemoryController,
-) -> None:
+def test_waived_drift_is_listed_separately_until_the_waiver_expires(tree: MemoryController) -> None:
     desire(tree, {"a": {"b": 1, "c": 1}}, target_version="1.0.0")
     report(tree, {"a": {"b": 2, "c": 2}}, reported_version="0.9.0")
-    waive(
-        tree,
-        waiver(tree, "components.app.configuration.a"),
-        waiver(tree, "components.app.target_version"),
-    )
+    waive(tree, waiver(tree, "components.app.configuration.a"), waiver(tree, "components.app.target_version"))
     found = shown(tree)
     assert (found.state, found.score, found.drifting_object_count) == (IN_SPEC, 0, 0)
     assert found.waived_objects == 3
-    assert [w.WhichOneof("difference") for w in found.waived] == [
-        "version",
-        "configuration",
-        "configuration",
-    ]
+    assert [w.WhichOneof("difference") for w in found.waived] == ["version", "configuration", "configuration"]
     assert found.waived[0].waiver.reason == "test"
     assert shown(tree, later_ms=60_000).drifting_object_count == 3
 
@@ -239,9 +211,7 @@ def test_waived_violation_counts_as_compliant(tree: MemoryController) -> None:
     assert shown(tree).policy_drift.compliance_score == 0.75
 
 
-def test_a_measured_value_outside_of_its_limit_is_drift_from_the_policy(
-    tree: MemoryController,
-) -> None:
+def test_a_measured_value_outside_of_its_limit_is_drift_from_the_policy(tree: MemoryController) -> None:
     rules = drift_pb2.DriftRules(severities={"measured.gateway": HIGH})
     put_policy(tree, "region-a", "peering", value_limits=[limit(min=2)], drift_rules=rules)
     assert list(shown(tree).unknown_fields) == ["measured"]
@@ -252,11 +222,7 @@ def test_a_measured_value_outside_of_its_limit_is_drift_from_the_policy(
     assert (policy.violations, policy.compliance_score, policy.severity) == (1, 0.0, HIGH)
     (outside,) = policy.values
     assert outside == drift_pb2.ValueDrift(
-        value="gateway.peers",
-        limit="at least 2",
-        actual="1",
-        severity=HIGH,
-        policy="domains/region-a/policies/peering",
+        value="gateway.peers", limit="at least 2", actual="1", severity=HIGH, policy="domains/region-a/policies/peering"
     )
     report(tree, components=[node_pb2.ComponentState(name="gateway", values={"peers": "2"})])
     assert shown(tree).state == IN_SPEC
@@ -313,17 +279,13 @@ def test_drift_age_is_the_report_age(tree: MemoryController) -> None:
 
 documents = st.dictionaries(
     st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=4),
-    st.integers(-5, 5)
-    | st.booleans()
-    | st.text(st.characters(exclude_categories=["Cs"]), max_size=4),
+    st.integers(-5, 5) | st.booleans() | st.text(st.characters(exclude_categories=["Cs"]), max_size=4),
     max_size=4,
 )
 
 
 @given(documents, st.sampled_from(["", "1.2.3", "souverix-1.4.7", "nightly"]))
-def test_node_that_reports_its_desired_state_never_drifts(
-    config: dict[str, Any], version: str
-) -> None:
+def test_node_that_reports_its_desired_state_never_drifts(config: dict[str, Any], version: str) -> None:
     root = root_controller()
     root.declare("region-a", ROOT)
     root.declare(ZONE, "region-a")
@@ -354,16 +316,11 @@ def test_a_component_that_the_node_does_not_report_is_unknown(tree: MemoryContro
     desire(tree, components=agent("1.5.0", log="debug"))
     expected = ["components.agent.target_version", "components.agent.configuration"]
     for _ in range(2):
-        assert (drift(tree).state, sorted(shown(tree).unknown_fields)) == (
-            UNKNOWN,
-            sorted(expected),
-        )
+        assert (drift(tree).state, sorted(shown(tree).unknown_fields)) == (UNKNOWN, sorted(expected))
         report(tree, reported_version="2.0")
 
 
-def test_a_policy_version_is_unknown_while_the_component_is_missing(
-    tree: MemoryController,
-) -> None:
+def test_a_policy_version_is_unknown_while_the_component_is_missing(tree: MemoryController) -> None:
     put_policy(tree, ZONE, components=agent("1.5.0"))
     report(tree, reported_version="2.0")
     assert drift(tree).state == UNKNOWN

@@ -36,9 +36,7 @@ def tree() -> MemoryController:
 
 
 def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
-    return [
-        (enum_field_name(each, "reason"), [*each.fields]) for each in explain_delays(drift(tree))
-    ]
+    return [(enum_field_name(each, "reason"), [*each.fields]) for each in explain_delays(drift(tree))]
 
 
 def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> None:
@@ -65,9 +63,7 @@ def test_waiting_does_not_hide_drift_from_the_assigned_spec(tree: MemoryControll
 
 @pytest.mark.parametrize("domain", [ROOT, ZONE])
 @pytest.mark.parametrize("reason", ["PAUSED", "ABORTED"])
-def test_each_difference_has_the_reason_of_its_own_policy(
-    tree: MemoryController, domain: str, reason: str
-) -> None:
+def test_each_difference_has_the_reason_of_its_own_policy(tree: MemoryController, domain: str, reason: str) -> None:
     put_policy(tree, ZONE, "port", {"port": 2}, strategy={})
     stop(tree, abort=reason == "ABORTED", domain=domain)
     assert delays(tree) == [(reason, [VERSION]), ("ROLLOUT", [PORT])]
@@ -79,10 +75,7 @@ def test_a_withdrawn_key_waits_for_the_policy_that_withdraws_it(tree: MemoryCont
     report(tree, {"port": 1, "debug": 1}, reported_version="1.0")
     put_policy(tree, ZONE, "extra", strategy={})
     stop(tree, abort=False)
-    assert delays(tree) == [
-        ("PAUSED", [VERSION]),
-        ("ROLLOUT", ["components.app.configuration.debug"]),
-    ]
+    assert delays(tree) == [("PAUSED", [VERSION]), ("ROLLOUT", ["components.app.configuration.debug"])]
 
 
 def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:

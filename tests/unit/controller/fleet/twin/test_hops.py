@@ -86,15 +86,11 @@ def record_first_sync(writer: MemoryController, hop: Hop) -> None:
     record(writer, hop, UP, heard_ms=0, decided_ms=writer.now_ms)
 
 
-def record(
-    writer: MemoryController, hop: Hop, state: int, *, heard_ms: int, decided_ms: int
-) -> None:
+def record(writer: MemoryController, hop: Hop, state: int, *, heard_ms: int, decided_ms: int) -> None:
     link = facts_pb2.PeerLink(state=state)  # type: ignore[arg-type]
     link.last_heard_time.FromMilliseconds(heard_ms)
     link.time.FromMilliseconds(decided_ms)
-    writer.submit(
-        lambda p: p.write(*get_link_key(hop), link, principal=f"controller:{writer.name}")
-    )
+    writer.submit(lambda p: p.write(*get_link_key(hop), link, principal=f"controller:{writer.name}"))
 
 
 def freshness(controller: MemoryController, seen: Seen | None) -> Freshness:
@@ -107,18 +103,12 @@ TO_ZONE = Hop("region-a-control", "edge-a1-control", "edge-a1")
 
 def test_route_leads_down_up_or_through_the_common_ancestor(three: Three) -> None:
     table = three.region.state.authority
-    assert hops_between(table, ROOT, "cluster-c") == [
-        Hop("global-control", "region-a-control", "region-a"),
-        TO_ZONE,
-    ]
+    assert hops_between(table, ROOT, "cluster-c") == [Hop("global-control", "region-a-control", "region-a"), TO_ZONE]
     assert hops_between(table, "edge-a1", ROOT) == [
         Hop("edge-a1-control", "region-a-control", "edge-a1"),
         Hop("region-a-control", "global-control", "region-a"),
     ]
-    assert hops_between(table, "edge-a2", "edge-a1") == [
-        Hop("edge-a2-control", "region-a-control", "edge-a2"),
-        TO_ZONE,
-    ]
+    assert hops_between(table, "edge-a2", "edge-a1") == [Hop("edge-a2-control", "region-a-control", "edge-a2"), TO_ZONE]
     assert hops_between(table, "edge-a1", "cluster-c") == []
     assert hops_between(table, ROOT, "nowhere") == []
 
@@ -162,9 +152,7 @@ def test_earlier_of_two_partitions_takes_precedence(three: Three) -> None:
     assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
 
 
-def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(
-    three: Three,
-) -> None:
+def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(three: Three) -> None:
     three.top.now_ms += 11 * MINUTE_MS
     told = freshness(three.top, cut(60.0))
     assert told.unreachable_since_ms("region-a") == three.top.now_ms - MINUTE_MS
@@ -210,9 +198,7 @@ def test_only_a_link_endpoint_is_trusted_to_report_its_state(three: Three) -> No
     assert get_recorded_down_since_ms(three.zone.state, TO_ZONE) is None
 
 
-def test_freshness_is_never_in_the_future_after_a_clock_jump(
-    three: Three,
-) -> None:
+def test_freshness_is_never_in_the_future_after_a_clock_jump(three: Three) -> None:
     uplink = Hop(TO_ZONE.far, TO_ZONE.near, TO_ZONE.domain)
     record_first_sync(three.zone, uplink)
     three.region.receive_from(three.zone)
@@ -225,9 +211,7 @@ def test_freshness_is_never_in_the_future_after_a_clock_jump(
     assert freshness(three.region, None).as_of_ms("edge-a1") == before_ms
 
 
-def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(
-    three: Three,
-) -> None:
+def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(three: Three) -> None:
     now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
     told = freshness(three.top, linked(until_s=1.0))
     assert told.as_of_ms("region-a") == now_ms - 1000
@@ -246,9 +230,7 @@ def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(three: Thre
     assert freshness(three.top, linked()).as_of_ms("region-a") == now_ms
 
 
-def test_freshness_does_not_jump_when_a_link_reconnects(
-    three: Three,
-) -> None:
+def test_freshness_does_not_jump_when_a_link_reconnects(three: Three) -> None:
     three.top.now_ms += 11 * MINUTE_MS
     for now in (Seen([InSyncPeriod(-3600, -5)]), Seen([InSyncPeriod(-3600, -5)], stands=False)):
         told = freshness(three.top, now)
@@ -257,9 +239,7 @@ def test_freshness_does_not_jump_when_a_link_reconnects(
     assert told.unreachable_since_ms("region-a") == told.as_of_ms("region-a")
 
 
-def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(
-    three: Three,
-) -> None:
+def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(three: Three) -> None:
     now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
     back = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-5, 0)])
     told = freshness(three.top, back)
@@ -289,19 +269,12 @@ def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(three: T
     assert freshness(three.top, linked()).unreachable_since_ms("cluster") is None
 
 
-def test_replica_disconnected_from_its_log_reports_no_domain_as_current(
-    three: Three,
-) -> None:
+def test_replica_disconnected_from_its_log_reports_no_domain_as_current(three: Three) -> None:
     region, cut_ms = three.region, three.region.now_ms - MINUTE_MS
-    old = Freshness(
-        region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_log_stale=True
-    )
+    old = Freshness(region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_log_stale=True)
     assert old.as_of_ms("region-a") == old.known_ms == cut_ms
     assert old.find_oldest_as_of_time(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
-    assert old.unreachable_domains(["region-a", "edge-a1"]) == {
-        "region-a": cut_ms,
-        "edge-a1": cut_ms,
-    }
+    assert old.unreachable_domains(["region-a", "edge-a1"]) == {"region-a": cut_ms, "edge-a1": cut_ms}
     assert old.is_reachable("edge-a1") is False
     lagging = Freshness(region.state, "region-a", region.now_ms, log_age_ms=900)
     assert lagging.as_of_ms("region-a") == region.now_ms - 900

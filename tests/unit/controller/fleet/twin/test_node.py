@@ -68,12 +68,7 @@ def test_connectivity_is_the_last_transition() -> None:
         (connectivity_pb2.CONNECTIVITY_MODE_REPLAYING, 10_000, 0),
         (None, 0, 0),
     ],
-    ids=[
-        "linked",
-        "away since then",
-        "its backlog is not in effect",
-        "nothing is known of its link",
-    ],
+    ids=["linked", "away since then", "its backlog is not in effect", "nothing is known of its link"],
 )
 def test_report_is_current_as_of_the_last_contact(mode: Any, seen_ms: int, until_ms: int) -> None:
     root = root_controller()
@@ -156,9 +151,7 @@ def test_moved_node_is_not_visible_in_its_former_zone() -> None:
     create(zone, "edge-a1")
     root.receive_from(zone)
     root.submit(lambda p: move_node(p, NODE, "edge-a1", "edge-a2", principal="user:a"))
-    moves = [
-        run for commit in root.commits for run in commit.runs if run.stream.domain == "edge-a1"
-    ]
+    moves = [run for commit in root.commits for run in commit.runs if run.stream.domain == "edge-a1"]
     for run in moves:
         if run.stream.controller != zone.name:
             zone.receive(root.name, run)
@@ -191,17 +184,10 @@ def test_id_collision_during_a_partition_resolves_to_the_unchanged_first_node() 
         ("AUTONOMOUS", False, "return_eta", "has not announced when it will reconnect"),
         ("AUTONOMOUS", True, "return_eta", "is overdue"),
         ("EDGE_CACHED", True, "sync_debt.estimated_duration", "until the node reconnects"),
-        (
-            "REPLAYING",
-            False,
-            "sync_debt.estimated_duration",
-            "only available from the leader of north",
-        ),
+        ("REPLAYING", False, "sync_debt.estimated_duration", "only available from the leader of north"),
     ],
 )
-def test_unavailable_estimate_reports_a_reason(
-    mode: str, is_announced: bool, field: str, why: str
-) -> None:
+def test_unavailable_estimate_reports_a_reason(mode: str, is_announced: bool, field: str, why: str) -> None:
     link: Any = {"mode": f"CONNECTIVITY_MODE_{mode}", "return_time": {} if is_announced else None}
     view = connectivity_pb2.Connectivity(link=link)
     explain_unknown(view, "north")

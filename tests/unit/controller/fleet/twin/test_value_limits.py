@@ -47,10 +47,7 @@ def test_date_is_within_its_limit_until_a_deadline() -> None:
         return int(datetime(*date, tzinfo=UTC).timestamp() * 1000)  # type: ignore[misc, arg-type]
 
     ahead, recent = limit(min_time_left=10 * DAY), limit(max_age=DAY / 2)
-    assert (format_limit(ahead), format_limit(recent)) == (
-        "at least 10d in the future",
-        "at most 12h old",
-    )
+    assert (format_limit(ahead), format_limit(recent)) == ("at least 10d in the future", "at most 12h old")
     assert limit_deadline_ms(ahead, "2027-03-11") == ms(2027, 3, 1)
     assert limit_deadline_ms(ahead, "2027-03-11T02:00:00+02:00") == ms(2027, 3, 1)
     assert limit_deadline_ms(recent, "2027-03-01 00:00:00Z") == ms(2027, 3, 1, 12)

@@ -39,9 +39,7 @@ class Log:
         return self.hashes[offset]
 
     def write(self, subject: str, aspect: Aspect, body: object, request_id: str = "") -> None:
-        self.controller.submit(
-            lambda p: p.write(ROOT, subject, aspect, body, principal="a", request_id=request_id)
-        )
+        self.controller.submit(lambda p: p.write(ROOT, subject, aspect, body, principal="a", request_id=request_id))
         self.hash_new()
 
     def add_nodes(self, count: int) -> None:

@@ -45,9 +45,7 @@ def execute(path: Path, statement: str) -> None:
         "UPDATE reports_pointers SET entry = entry - 1",
     ],
 )
-async def test_lost_rows_and_damaged_keys_are_found_at_startup(
-    path: Path, log: Log, statement: str
-) -> None:
+async def test_lost_rows_and_damaged_keys_are_found_at_startup(path: Path, log: Log, statement: str) -> None:
     await store_version(path, log, "1")
     execute(path, statement)
 
@@ -58,15 +56,9 @@ async def test_lost_rows_and_damaged_keys_are_found_at_startup(
 
 @pytest.mark.parametrize(
     "statement",
-    [
-        "DELETE FROM reports_pointers",
-        "UPDATE reports_pointers SET entry = 1",
-        "UPDATE subjects SET mark = mark + 1",
-    ],
+    ["DELETE FROM reports_pointers", "UPDATE reports_pointers SET entry = 1", "UPDATE subjects SET mark = mark + 1"],
 )
-async def test_later_damage_is_found_when_a_node_is_loaded(
-    path: Path, log: Log, statement: str
-) -> None:
+async def test_later_damage_is_found_when_a_node_is_loaded(path: Path, log: Log, statement: str) -> None:
     await store_version(path, log, "1")
     replica = Opened(path, log)
     await replica.open()

@@ -19,14 +19,7 @@ from controller.fleet.node_flags import compute_flags
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.file import StoreBatch, StoreFile
-from federation.events.aspects import (
-    ACTUAL_STATE,
-    EXISTENCE,
-    INVENTORY,
-    LIFECYCLE,
-    PLACEMENT,
-    SUPPLY_POLICY,
-)
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LIFECYCLE, PLACEMENT, SUPPLY_POLICY
 from federation.events.identifiers import Dot, Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -42,9 +35,7 @@ from tools.lab.waiting import until
 
 ZONE = "zone"
 NODES = ("nodes/a", "nodes/b", "nodes/c")
-ACTIVE = lifecycle_pb2.LifecycleState(
-    phase=LifecycleStage.ACTIVE.phase, state=LifecycleStage.ACTIVE.state
-)
+ACTIVE = lifecycle_pb2.LifecycleState(phase=LifecycleStage.ACTIVE.phase, state=LifecycleStage.ACTIVE.state)
 
 
 def build_report(battery_pct: int, health: str = "OK") -> node_pb2.ActualState:
@@ -101,9 +92,7 @@ class SteppedStore(Opened):
         self.live.start()
         while self.live.refresh_slice(10):
             pass
-        assert column_checks.contents(self.live.columns) == column_checks.contents(
-            replayed.live.columns
-        )
+        assert column_checks.contents(self.live.columns) == column_checks.contents(replayed.live.columns)
 
 
 async def run_history(path: Path, rng: Random) -> None:
@@ -201,9 +190,7 @@ async def test_no_feature_reads_a_node_for_a_report(tmp_path: Path, master: str)
         await root.stub.CreatePolicy(request, metadata=PRINCIPAL)
         await zone.submit(partial(place, node="nodes/a", domain=ZONE, epoch=1))
         await root.clock.advance(seconds=15)
-        assert root.state.table.evict(
-            ZONE, "nodes/a", compute_flags(ZONE, root.state.table.peek(ZONE, "nodes/a"))
-        )
+        assert root.state.table.evict(ZONE, "nodes/a", compute_flags(ZONE, root.state.table.peek(ZONE, "nodes/a")))
 
         with patch.object(StoreFile, "load", autospec=True, side_effect=StoreFile.load) as load:
             await zone.write(Key(ZONE, "nodes/a", ACTUAL_STATE), build_report(77))

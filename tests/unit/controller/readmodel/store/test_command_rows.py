@@ -93,10 +93,7 @@ async def wait_until_saved(replica: Opened) -> None:
 @examples(percent=30)
 @given(
     st.lists(
-        st.tuples(
-            st.lists(st.sampled_from(SUBJECTS), max_size=6),
-            st.sampled_from(["save", "restart", "read"]),
-        ),
+        st.tuples(st.lists(st.sampled_from(SUBJECTS), max_size=6), st.sampled_from(["save", "restart", "read"])),
         min_size=4,
         max_size=8,
     )
@@ -151,10 +148,7 @@ async def test_damaged_key_never_hides_a_row(path: Path, log: Log, first_byte: b
     intact = await asyncio.to_thread(path.read_bytes)
 
     for number, damaged in enumerate(DELIVERIES):
-        key, copy = (
-            format_row_key(f"deliveries {ROOT}", damaged).encode(),
-            path.with_stem(str(number)),
-        )
+        key, copy = (format_row_key(f"deliveries {ROOT}", damaged).encode(), path.with_stem(str(number)))
         copy.write_bytes(intact.replace(key, first_byte + key[1:]))
         replica = Opened(copy, log)
         await replica.open()
@@ -199,9 +193,7 @@ def draft_record(record: Record, is_concurrent: bool, proposal: Proposal) -> Non
     else:
         node, state = record
         delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(state))
-        proposal.write(
-            ROOT, f"commands/a/{node}", DELIVERY, delivery, principal="a", context=context
-        )
+        proposal.write(ROOT, f"commands/a/{node}", DELIVERY, delivery, principal="a", context=context)
 
 
 async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, bool]]) -> None:
@@ -232,16 +224,12 @@ async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, boo
 
 
 NODES = st.sampled_from("xy")
-RECORDS = st.frozensets(NODES) | st.tuples(
-    NODES, st.sampled_from(command_pb2.DeliveryState.values())
-)
+RECORDS = st.frozensets(NODES) | st.tuples(NODES, st.sampled_from(command_pb2.DeliveryState.values()))
 
 
 @examples(percent=50)
 @given(st.lists(st.tuples(RECORDS, st.booleans(), st.booleans()), min_size=3, max_size=8))
-def test_unfinished_commands_match_a_scan_of_the_deliveries(
-    steps: list[tuple[Record, bool, bool]],
-) -> None:
+def test_unfinished_commands_match_a_scan_of_the_deliveries(steps: list[tuple[Record, bool, bool]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(check_unfinished_index(Path(directory) / "store.sqlite", steps))
 
@@ -324,8 +312,7 @@ REOPEN: list[Change] = [(domain, "a", ("x", DISPATCHED), False) for domain in DO
 CHANGES = st.tuples(
     st.sampled_from(DOMAINS),
     st.sampled_from("ab"),
-    st.frozensets(NODES, min_size=1, max_size=1)
-    | st.tuples(NODES, st.sampled_from([SUCCEEDED, FAILED, DISPATCHED])),
+    st.frozensets(NODES, min_size=1, max_size=1) | st.tuples(NODES, st.sampled_from([SUCCEEDED, FAILED, DISPATCHED])),
     st.booleans(),
 )
 COMMITS = st.sampled_from([ISSUE, FINISH, REOPEN]) | st.lists(CHANGES, min_size=1, max_size=3)
@@ -341,9 +328,7 @@ def test_filtered_lists_match_a_full_scan(steps: list[tuple[list[Change], bool]]
         asyncio.run(check_filtered_lists(Path(directory) / "store.sqlite", steps))
 
 
-async def test_node_records_under_a_commands_name_do_not_damage_the_store(
-    opened: Opened, log: Log
-) -> None:
+async def test_node_records_under_a_commands_name_do_not_damage_the_store(opened: Opened, log: Log) -> None:
     def draft(aspect: Aspect, proposal: Proposal) -> None:
         body, moved_from = getattr(event_pb2.Event(), aspect), event_pb2.MovedFrom(domain="x")
         for subject in ("commands/a", "commands/a/n1"):

@@ -7,8 +7,7 @@ import pytest
 from controller.readmodel.store.compression import Compression, train_dictionary
 
 ROWS = [
-    f"node {number} of the zone reports version 2.{number % 7} and is healthy, as it was before".encode()
-    * 3
+    f"node {number} of the zone reports version 2.{number % 7} and is healthy, as it was before".encode() * 3
     for number in range(600)
 ]
 

@@ -21,13 +21,7 @@ from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 
 PRUNED_RUN = event_pb2.Run(
-    stream={
-        "domain": "zone",
-        "controller": "global-control",
-        "incarnation": "1",
-        "lane": "LANE_STATE",
-    },
-    events=[b""],
+    stream={"domain": "zone", "controller": "global-control", "incarnation": "1", "lane": "LANE_STATE"}, events=[b""]
 )
 STREAM = stream_from_message(PRUNED_RUN.stream)
 
@@ -55,9 +49,7 @@ async def checkpoint(replica: Opened) -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_an_old_run_takes_less_than_two_bytes_of_memory(
-    path: Path, log: Log, restarts: bool
-) -> None:
+async def test_an_old_run_takes_less_than_two_bytes_of_memory(path: Path, log: Log, restarts: bool) -> None:
     run_count = 10_241
     append_pruned_runs(log, range(1, run_count + 1))
     if restarts:
@@ -69,11 +61,7 @@ async def test_an_old_run_takes_less_than_two_bytes_of_memory(
         await checkpoint(replica)
         await replica.store.close()
         gc.collect()
-        traces = (
-            tracemalloc.take_snapshot()
-            .filter_traces([tracemalloc.Filter(True, "*/federation/rules/*")])
-            .traces
-        )
+        traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/federation/rules/*")]).traces
     finally:
         tracemalloc.stop()
 
@@ -120,9 +108,7 @@ async def test_pages_stay_in_memory_until_they_are_written(
     await replica.store.close()
 
 
-@pytest.mark.parametrize(
-    "damage", ["DELETE FROM parts", "UPDATE parts SET data = substr(data, 1, 99)"]
-)
+@pytest.mark.parametrize("damage", ["DELETE FROM parts", "UPDATE parts SET data = substr(data, 1, 99)"])
 async def test_a_damaged_page_causes_a_rebuild(path: Path, log: Log, damage: str) -> None:
     times_ms = append_pruned_runs(log, range(1, 601))
     await stored(path, log)

@@ -40,12 +40,8 @@ async def test_only_the_owners_record_of_a_job_stays_in_memory(path: Path, log: 
 async def test_values_of_a_resolved_conflict_are_read_from_the_store(path: Path, log: Log) -> None:
     event = event_pb2.Event()
     event.policy.version = "overruled"
-    record = facts_pb2.ConflictRecord(
-        conflict_id="c1", domain=ROOT, subject="policies/base", aspect=aspects.POLICY
-    )
-    record.siblings.add(
-        controller="a", incarnation="1", sequence=1, event=event.SerializeToString()
-    )
+    record = facts_pb2.ConflictRecord(conflict_id="c1", domain=ROOT, subject="policies/base", aspect=aspects.POLICY)
+    record.siblings.add(controller="a", incarnation="1", sequence=1, event=event.SerializeToString())
     log.write("conflicts/c1", aspects.CONFLICT, record)
     for _ in ("replay", "restart"):
         opened = Opened(path, log, max_hot_subjects=0)

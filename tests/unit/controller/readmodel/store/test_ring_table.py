@@ -54,11 +54,7 @@ def write(file: StoreFile, versions: Mapping[str, int]) -> None:
 
 
 def events(aspects: Aspects) -> set[object]:
-    return {
-        (event.origin, event.sequence, event.raw)
-        for siblings in aspects.values()
-        for event in siblings
-    }
+    return {(event.origin, event.sequence, event.raw) for siblings in aspects.values() for event in siblings}
 
 
 def check_contents(file: StoreFile, versions: Mapping[str, int]) -> None:

@@ -15,16 +15,7 @@ from controller.readmodel.store.connections import PAGE_BYTES
 from controller.readmodel.store.snapshots import SnapshotError, SnapshotSource
 from controller.readmodel.store.store import Store
 from tests.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import (
-    NONCE,
-    Fault,
-    Log,
-    Opened,
-    damage,
-    distrust,
-    offer,
-    stored,
-)
+from tests.unit.controller.readmodel.store.opened import NONCE, Fault, Log, Opened, damage, distrust, offer, stored
 
 
 def disconnect(_: bytes) -> bytes:
@@ -35,9 +26,7 @@ def damage_index(data: bytes) -> bytes:
     """Changes a subject's name in the index, but not in its row."""
     pages = (data[start : start + PAGE_BYTES] for start in range(0, len(data), PAGE_BYTES))
     index_leaf = 10
-    return b"".join(
-        page.replace(b"nodes/n3", b"nodes/x3") if page[0] == index_leaf else page for page in pages
-    )
+    return b"".join(page.replace(b"nodes/n3", b"nodes/x3") if page[0] == index_leaf else page for page in pages)
 
 
 def damage_checkpoint(path: Path) -> None:
@@ -94,9 +83,7 @@ async def test_outdated_or_unusable_store_is_replaced(
     assert await start(path, log, offer(peer, bytes)) == peer.durable_to
 
 
-async def test_recent_store_that_fails_to_restore_is_replaced(
-    path: Path, log: Log, peer: Store
-) -> None:
+async def test_recent_store_that_fails_to_restore_is_replaced(path: Path, log: Log, peer: Store) -> None:
     await stored(path, log)
     damage_checkpoint(path)
     assert await start(path, log, offer(peer, bytes)) == peer.durable_to
@@ -120,16 +107,12 @@ async def test_failed_transfer_moves_on_to_the_next_replica(
     assert error in vars(warning)["error"]
 
 
-async def test_local_store_is_kept_if_every_transfer_fails(
-    path: Path, log: Log, peer: Store, old_offset: int
-) -> None:
+async def test_local_store_is_kept_if_every_transfer_fails(path: Path, log: Log, peer: Store, old_offset: int) -> None:
     assert await start(path, log, offer(peer, disconnect, damage_index)) == old_offset
 
 
 @pytest.mark.parametrize("node_count", [3, 20], ids=["shorter", "diverged"])
-async def test_snapshot_from_before_a_restore_is_rejected(
-    tmp_path: Path, peer: Store, node_count: int
-) -> None:
+async def test_snapshot_from_before_a_restore_is_rejected(tmp_path: Path, peer: Store, node_count: int) -> None:
     path, restored_log = tmp_path / "restored.sqlite", Log()
     restored_log.add_nodes(1)
     await stored(path, restored_log)
@@ -154,9 +137,7 @@ async def test_snapshot_never_uses_the_reserved_disk_space(
     assert 0 < await start(path, log, offer(peer, bytes)) < peer.durable_to
 
 
-async def test_required_replay_uses_no_snapshot_even_after_a_restart(
-    path: Path, log: Log, peer: Store
-) -> None:
+async def test_required_replay_uses_no_snapshot_even_after_a_restart(path: Path, log: Log, peer: Store) -> None:
     interrupted = Opened(path, log).store
     interrupted.snapshots.set_source(offer(peer, bytes))
     assert await interrupted.open(NONCE, log.hash_before, rebuild=True) is None

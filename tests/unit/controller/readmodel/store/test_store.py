@@ -19,14 +19,7 @@ from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController
 from tests.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import (
-    NONCE,
-    Log,
-    Opened,
-    damage,
-    distrust,
-    stored,
-)
+from tests.unit.controller.readmodel.store.opened import NONCE, Log, Opened, damage, distrust, stored
 from tools.lab.waiting import DEADLINE_S, until
 
 # Starting.
@@ -68,9 +61,7 @@ async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
             for commit in log.controller.commits[:-1]:
                 for run in commit.runs:
                     other.receive("parent", run)
-        controller.submit(
-            lambda p: p.write(*key, node_pb2.NodeSpec(display_name="x"), principal="a")
-        )
+        controller.submit(lambda p: p.write(*key, node_pb2.NodeSpec(display_name="x"), principal="a"))
     log.controller.receive_from(other)
     log.hash_new()
     assert len(log.controller.state.siblings(key)) == 2
@@ -111,13 +102,9 @@ async def test_mismatched_store_is_discarded(path: Path, log: Log, case: str) ->
 
 
 @pytest.mark.parametrize(
-    "statement",
-    ["UPDATE parts SET data = x'0942'", "UPDATE subjects SET aspects = x'0942'"],
-    ids=["parts", "subjects"],
+    "statement", ["UPDATE parts SET data = x'0942'", "UPDATE subjects SET aspects = x'0942'"], ids=["parts", "subjects"]
 )
-async def test_unreadable_store_is_discarded_before_any_of_it_is_applied(
-    path: Path, log: Log, statement: str
-) -> None:
+async def test_unreadable_store_is_discarded_before_any_of_it_is_applied(path: Path, log: Log, statement: str) -> None:
     log.add_nodes(5)
     await stored(path, log)
     with sqlite3.connect(path) as connection:
@@ -210,9 +197,7 @@ async def test_replay_does_not_wait_for_a_read_only_disk(
     assert contents(opened.state) == contents(log.controller.state)
 
 
-async def test_replay_waits_for_the_file(
-    opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_replay_waits_for_the_file(opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(under_test, "MAX_CHANGED_SUBJECTS", 10)
     log.add_nodes(20)
     opened.follow()

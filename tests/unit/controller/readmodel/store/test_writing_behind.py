@@ -18,9 +18,7 @@ from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 
 
-async def test_changes_are_written_within_the_interval_and_evicted_down_to_the_limit(
-    opened: Opened, log: Log
-) -> None:
+async def test_changes_are_written_within_the_interval_and_evicted_down_to_the_limit(opened: Opened, log: Log) -> None:
     log.add_nodes(20)
     opened.follow()
     assert opened.cold() == 0
@@ -39,9 +37,7 @@ async def test_reading_loads_a_subject_and_evicts_others(opened: Opened, log: Lo
     assert opened.state.table.get_if_hot(ROOT, "nodes/n14") is not None
 
 
-async def test_write_to_a_cold_subject_survives_eviction_of_others(
-    opened: Opened, log: Log
-) -> None:
+async def test_write_to_a_cold_subject_survives_eviction_of_others(opened: Opened, log: Log) -> None:
     log.add_nodes(20)
     opened.follow()
     await until(lambda: opened.cold() == 15, "cooling")
@@ -49,11 +45,7 @@ async def test_write_to_a_cold_subject_survives_eviction_of_others(
     def write_all(proposal: object) -> None:
         for number in range(20):
             proposal.write(  # type: ignore[attr-defined]
-                ROOT,
-                f"nodes/n{number}",
-                NODE_SPEC,
-                node_pb2.NodeSpec(display_name="changed"),
-                principal="a",
+                ROOT, f"nodes/n{number}", NODE_SPEC, node_pb2.NodeSpec(display_name="changed"), principal="a"
             )
 
     log.controller.submit(write_all)
@@ -79,11 +71,7 @@ async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Log) 
     again = Opened(path, log)
     await again.open()
     marks = [again.state.table.mark(ROOT, f"nodes/n{number}") for number in range(3)]
-    assert marks == [
-        IS_HOME | EXPIRES | MAY_TRANSITION,
-        IS_HOME | HAS_BLOBS,
-        HAS_LINK | MAY_TRANSITION,
-    ]
+    assert marks == [IS_HOME | EXPIRES | MAY_TRANSITION, IS_HOME | HAS_BLOBS, HAS_LINK | MAY_TRANSITION]
     await again.store.close()
 
 
@@ -97,9 +85,7 @@ class QueuedChanges(list[ColumnChanges]):
         return self.pop(0) if self else ColumnChanges()
 
 
-async def test_column_parts_are_stored_without_a_commit_and_loaded_at_startup(
-    path: Path, log: Log
-) -> None:
+async def test_column_parts_are_stored_without_a_commit_and_loaded_at_startup(path: Path, log: Log) -> None:
     one, queue = Opened(path, log), QueuedChanges()
     one.store.register_columns(queue)
     await one.open()
@@ -152,9 +138,7 @@ async def test_rows_shrink_once_a_dictionary_is_trained(path: Path, log: Log) ->
     await stored(path, log)
     with sqlite3.connect(path) as connection:
         [(mean,)] = connection.execute("SELECT avg(length(aspects)) FROM subjects")
-        [(dictionaries,)] = connection.execute(
-            "SELECT count(*) FROM meta WHERE name = 'dictionary'"
-        )
+        [(dictionaries,)] = connection.execute("SELECT count(*) FROM meta WHERE name = 'dictionary'")
     connection.close()
     assert dictionaries == 1
     assert mean < 120

@@ -117,16 +117,11 @@ async def test_only_an_ancestor_can_endorse_a_key(
     root.receive_from(zone)
     assert await rejection(root, thief, [endorse(root, thief)]) is None
     for endorser in (sibling, child, zone):
-        assert (
-            await rejection(root, thief, [endorse(endorser, thief)])
-            is BundleErrorReason.KEY_UNKNOWN
-        )
+        assert await rejection(root, thief, [endorse(endorser, thief)]) is BundleErrorReason.KEY_UNKNOWN
 
 
 @pytest.mark.usefixtures("zone")
-async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(
-    root: MemoryController,
-) -> None:
+async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(root: MemoryController) -> None:
     sibling = controller_below(root, "sibling-control", "sibling")
     impostor = MemoryController(CONTROLLER, "annex", root.root_signer)
     sibling.declare("annex", "sibling", impostor)
@@ -135,15 +130,10 @@ async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(
     assert await rejection(root, impostor.signer, []) is BundleErrorReason.KEY_UNKNOWN
 
 
-def test_a_proof_is_built_from_a_checkpoint_without_the_log(
-    root: MemoryController, zone: MemoryController
-) -> None:
+def test_a_proof_is_built_from_a_checkpoint_without_the_log(root: MemoryController, zone: MemoryController) -> None:
     zone.change_key(root)
 
-    original, empty = (
-        FederationState(CONTROLLER, Ed25519Verifier(), root.root_signer.public_key)
-        for _ in range(2)
-    )
+    original, empty = (FederationState(CONTROLLER, Ed25519Verifier(), root.root_signer.public_key) for _ in range(2))
     store = MemoryStore()
     store.follow(original)
     for commit in zone.commits:

@@ -17,15 +17,7 @@ from federation.events.identifiers import Key
 from souverix.payloads.files import PayloadChunk, PayloadChunks, PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import (
-    artifact_pb2,
-    controller_pb2,
-    node_pb2,
-    observation_pb2,
-    payload_pb2,
-    policy_pb2,
-    release_pb2,
-)
+from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2, payload_pb2, policy_pb2, release_pb2
 from tests.images import Blobs
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
@@ -49,9 +41,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 async def publish(tree: Tree, version: str, domain: str = "global") -> artifact_pb2.ArtifactSpec:
     """Declares an image at the top, for amd64 and arm64. All versions share their first layer."""
     blobs, top, architectures = Blobs(), tree["global"], ("amd64", "arm64")
-    digest = blobs.index(
-        *(blobs.manifest(a, a.encode(), f"{a} {version}".encode()) for a in architectures)
-    )
+    digest = blobs.index(*(blobs.manifest(a, a.encode(), f"{a} {version}".encode()) for a in architectures))
     for name, data in blobs.items():
         upload = payload_pb2.UploadPayloadRequest(digest=name, size_bytes=len(data), data=data)
         await top.stub.UploadPayload(iter([upload]), **ADMIN)
@@ -88,17 +78,12 @@ async def add_node(tree: Tree, name: str, machine: str, version: str = "") -> No
 
 
 async def roll_out(place: Controller, domain: str, version: str) -> None:
-    spec = {
-        "components": {"web": {"target_version": version}},
-        "strategy": {"needs_approval": True},
-    }
+    spec = {"components": {"web": {"target_version": version}}, "strategy": {"needs_approval": True}}
     create = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="r", spec=spec)
     await place.stub.CreatePolicy(create, **ADMIN)
 
 
-async def carry(
-    tree: Tree, source: str, to: str, **options: Any
-) -> tuple[set[str], controller_pb2.ExportSummary]:
+async def carry(tree: Tree, source: str, to: str, **options: Any) -> tuple[set[str], controller_pb2.ExportSummary]:
     """Exports a bundle and imports it. Returns the payloads in it, and its summary."""
     request = controller_pb2.ExportBundleRequest(audience=f"{to}-control", **options)
     replies = [reply async for reply in tree[source].stub.ExportBundle(request, **ADMIN)]
@@ -111,9 +96,7 @@ def payloads(*contents: release_pb2.PlatformContent) -> set[str]:
     return {digest for content in contents for digest in get_required_payloads(content)}
 
 
-async def test_bundle_contains_the_node_platform_and_later_only_the_changed_layer(
-    tree: Tree,
-) -> None:
+async def test_bundle_contains_the_node_platform_and_later_only_the_changed_layer(tree: Tree) -> None:
     first, second = await publish(tree, "1"), await publish(tree, "2")
     await add_node(tree, "n1", "aarch64", "1")
     carried, summary = await carry(tree, "region", OURS)
@@ -129,9 +112,7 @@ async def test_bundle_contains_the_node_platform_and_later_only_the_changed_laye
     assert [each.release for each in summary.images] == ["web 2"]
 
 
-async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requested(
-    tree: Tree,
-) -> None:
+async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requested(tree: Tree) -> None:
     first, second = await publish(tree, "1"), await publish(tree, "2")
     await roll_out(tree["region"], "region", "1")
     assert (await carry(tree, "region", THEIRS))[0] == payloads(*first.platforms)
@@ -165,7 +146,5 @@ async def test_image_layers_are_available_only_to_the_declaring_domain(tree: Tre
     spec = await publish(tree, "1", THEIRS)
     rights = tree["global"].host.payload_rights
     for domain, is_allowed in ((THEIRS, True), (OURS, False)):
-        allowed = await asyncio.gather(
-            *(rights.is_allowed({domain}, digest) for digest in payloads(*spec.platforms))
-        )
+        allowed = await asyncio.gather(*(rights.is_allowed({domain}, digest) for digest in payloads(*spec.platforms)))
         assert set(allowed) == {is_allowed}

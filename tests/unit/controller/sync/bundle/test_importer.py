@@ -57,9 +57,7 @@ class Gap:
             path = str(self.directory / "root-chain.bin")
             data = signing_key_pb2.RootChain(successions=chain).SerializeToString()
             await asyncio.to_thread(Path(path).write_bytes, data)
-        trust = dataclasses.replace(
-            self.zone.config.trust, root_public_key=root.public_key.hex(), root_chain=path
-        )
+        trust = dataclasses.replace(self.zone.config.trust, root_public_key=root.public_key.hex(), root_chain=path)
         self.zone.config = dataclasses.replace(self.zone.config, trust=trust)
         await self.zone.start()
 
@@ -141,9 +139,7 @@ async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> No
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
 
 
-async def test_longer_chain_in_a_manifest_is_accepted_but_not_adopted(
-    gap: Gap,
-) -> None:
+async def test_longer_chain_in_a_manifest_is_accepted_but_not_adopted(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     assert await gap.imported(await gap.carried(gap.chain)) == controller_pb2.IMPORT_OUTCOME_APPLIED
     assert list(gap.zone.state.keys.roots.successions) == gap.chain[:1]

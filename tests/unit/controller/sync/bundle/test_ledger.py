@@ -12,9 +12,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1.bundle_pb2 import Manifest
 
 
-def test_ledger_that_cannot_be_stored_works_until_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ledger_that_cannot_be_stored_works_until_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(_: int) -> None:
         raise OSError(28, "No space left on device")
 
@@ -37,9 +35,7 @@ def test_only_a_newer_bundle_withdraws_acknowledgements(
     tmp_path: Path, counter: int, created_s: int, expected: int
 ) -> None:
     ledger, stream = BundleLedger(tmp_path), StreamId("global", Origin("root", "1"), Lane.STATE)
-    manifest = Manifest(
-        exporter="zone-control", incarnation="1", counter=7, create_time={"seconds": 100}
-    )
+    manifest = Manifest(exporter="zone-control", incarnation="1", counter=7, create_time={"seconds": 100})
     ledger.record_import(manifest, {stream: 3}, 0)
 
     manifest.counter, manifest.create_time.seconds = counter, created_s

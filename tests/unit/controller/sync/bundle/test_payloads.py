@@ -40,13 +40,9 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
         root = await federation.start_root()
         await federation.start_below(root, "edge-a1-control", ZONE)
         for number, component in enumerate(("gateway", "gateway", "app", "app")):
-            spec = artifact_pb2.ArtifactSpec(
-                component=component, version=f"{number}.0", digest=digest(number)
-            )
+            spec = artifact_pb2.ArtifactSpec(component=component, version=f"{number}.0", digest=digest(number))
             await write(root, ROOT, f"artifacts/{number}", artifact=spec)
-        for_all = policy_pb2.PolicySpec(
-            components={"gateway": node_pb2.ComponentSpec(target_version="0.0")}
-        )
+        for_all = policy_pb2.PolicySpec(components={"gateway": node_pb2.ComponentSpec(target_version="0.0")})
         await root.submit(lambda p: write_policy(p, ROOT, "all", for_all, principal="user:a"))
         for domain, version in ((ZONE, "2.0"), (ROOT, "3.0")):
             await write(
@@ -56,10 +52,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 placement=facts_pb2.Placement(domain=domain, epoch=1),
                 desired_state=node_pb2.DesiredState(components=app(version)),
             )
-        assert collect_payload_digests(await find_required_content(root.replica.state, ZONE)) == {
-            digest(0),
-            digest(2),
-        }
+        assert collect_payload_digests(await find_required_content(root.replica.state, ZONE)) == {digest(0), digest(2)}
 
 
 async def test_selection_handles_requested_excluded_and_missing_payloads(tmp_path: Path) -> None:
@@ -67,9 +60,7 @@ async def test_selection_handles_requested_excluded_and_missing_payloads(tmp_pat
     (tmp_path / "kept").mkdir()
     for number in range(3):
         (tmp_path / "kept" / digest(number)[7:]).write_bytes(b"content")
-    found = await select_payloads(
-        payloads, {digest(0), digest(1), digest(9)}, [digest(2)], [digest(1)]
-    )
+    found = await select_payloads(payloads, {digest(0), digest(1), digest(9)}, [digest(2)], [digest(1)])
     assert [payload.digest for payload in found.included] == [digest(0), digest(2)]
     assert found.size_bytes == 14
     assert [payload.digest for payload in found.missing] == [digest(9)]

@@ -94,9 +94,7 @@ async def test_simultaneous_scans_do_not_add_up_in_one_loop_iteration(
     assert (sum(reads_per_iteration), max(reads_per_iteration)) == (len(zones), 1)
 
 
-async def test_chunks_beyond_the_in_flight_limit_all_arrive(
-    pair: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_chunks_beyond_the_in_flight_limit_all_arrive(pair: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blobs, "MAX_IN_FLIGHT", 3)
     chunks = [f"chunk {number}".encode() for number in range(20)]
     stream = await observe(pair["zone"], "n1", *chunks)
@@ -153,9 +151,7 @@ async def test_chunk_lost_by_the_origin_does_not_block_its_stream(pair: Tree) ->
     assert await store_of(pair["global"]).missing([sha256_digest(b"lost")])
 
 
-async def test_early_request_from_the_parent_is_answered_when_the_chunk_arrives(
-    tree: Tree,
-) -> None:
+async def test_early_request_from_the_parent_is_answered_when_the_chunk_arrives(tree: Tree) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")
@@ -169,9 +165,7 @@ async def test_early_request_from_the_parent_is_answered_when_the_chunk_arrives(
     )
 
 
-async def test_chunk_that_arrives_during_a_lookup_is_forwarded(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_chunk_that_arrives_during_a_lookup_is_forwarded(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")

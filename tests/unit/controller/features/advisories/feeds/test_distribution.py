@@ -87,9 +87,7 @@ async def carry(source: Controller, to: Controller, **fields: Any) -> int:
     return sum(each.size_bytes for each in (await take(to, volume)).payloads)
 
 
-async def test_link_sends_needed_feeds_and_then_deltas(
-    tmp_path: Path,
-) -> None:
+async def test_link_sends_needed_feeds_and_then_deltas(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
@@ -130,9 +128,7 @@ async def test_pack_respects_the_daily_quota_and_resumes_after_a_feed_change(
         await tree.start()
         await run(zone, "pypi")
         await import_at(top.stub, archive(1, 3, size_bytes=170_000))
-        await until(
-            lambda: "has been reached" in str(zone.host.get(LiveFeeds).postponed), "the limit"
-        )
+        await until(lambda: "has been reached" in str(zone.host.get(LiveFeeds).postponed), "the limit")
         assert not feeds_at(zone)
         await import_at(top.stub, flaw("NEW", 2))
         day.now = lambda zone: datetime(2030, 1, 2, tzinfo=zone)

@@ -70,9 +70,7 @@ def test_unreadable_record_is_reported_and_does_not_affect_others(one: Store) ->
 
 
 @pytest.mark.parametrize(("pack", "signature_bytes"), [(archive_of, 2), (tar_xz_of, 6)])
-def test_corrupt_byte_never_silently_loses_or_changes_a_record(
-    tmp_path: Path, pack: Any, signature_bytes: int
-) -> None:
+def test_corrupt_byte_never_silently_loses_or_changes_a_record(tmp_path: Path, pack: Any, signature_bytes: int) -> None:
     records, path = [flaw("A", 1), flaw("B", 2)], tmp_path / "all.zip"
     good = pack(records)
     for at in range(signature_bytes, len(good)):
@@ -120,12 +118,9 @@ def test_damaged_tar_in_an_intact_xz_stream_is_rejected(one: Store) -> None:
 
 
 @pytest.mark.parametrize(
-    ("type_", "message"),
-    [(tarfile.REGTYPE, "compression ratio"), (tarfile.XHDTYPE, "invalid member header")],
+    ("type_", "message"), [(tarfile.REGTYPE, "compression ratio"), (tarfile.XHDTYPE, "invalid member header")]
 )
-def test_huge_tar_member_is_rejected_before_it_is_read(
-    one: Store, type_: bytes, message: str
-) -> None:
+def test_huge_tar_member_is_rejected_before_it_is_read(one: Store, type_: bytes, message: str) -> None:
     member = tarfile.TarInfo("huge")
     member.type, member.size = type_, 2**32
     with pytest.raises(InvalidFeedFile, match=message):
@@ -184,9 +179,7 @@ def test_small_local_import_does_not_hide_the_age_of_the_upstream_feed(stores: l
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_withdrawal_without_packages_is_stored_and_replicated(
-    stores: list[Store], order: int
-) -> None:
+def test_withdrawal_without_packages_is_stored_and_replicated(stores: list[Store], order: int) -> None:
     top, zone, _ = stores
     for content in [archive(1, 1), archive_of([WITHDRAWAL, flaw("B", 8)])][::order]:
         top.add(content)
@@ -201,9 +194,7 @@ def test_advisory_is_found_only_by_its_current_names(one: Store) -> None:
     one.add(flaw("A", 1, aliases=["CVE-1"]))
     one.add(flaw("A", 2, "Go", aliases=["CVE-2"]))
     assert one.find_by_any_id(["CVE-1"]) == one.find_by_packages("PyPI", ["fir"]) == []
-    assert (
-        one.find_by_any_id(["cve-2"]) == one.find_by_packages("Go", ["fir"]) == one.get(["A"]) != []
-    )
+    assert one.find_by_any_id(["cve-2"]) == one.find_by_packages("Go", ["fir"]) == one.get(["A"]) != []
 
 
 def test_pack_without_its_base_does_not_complete_a_feed(stores: list[Store]) -> None:
@@ -232,9 +223,7 @@ def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store],
         chance.choice(stores).take(chance.choice(packs[-4:]))
     for sender, other in permutations(stores, 2):
         other.take(sender.pack_for(other))
-    first, second, third = (
-        (each.get(newest), compute_stamp(each.states().values())) for each in stores
-    )
+    first, second, third = ((each.get(newest), compute_stamp(each.states().values())) for each in stores)
     assert first == second == third
     assert {each.id: time.gmtime(each.modified_ms / 1000).tm_mday for each in first[0]} == newest
 

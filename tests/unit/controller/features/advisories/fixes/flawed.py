@@ -52,9 +52,7 @@ async def release(root: Controller, *versions: str, **spec: Any) -> None:
         await declare(root, "global", version, **usual | spec)
 
 
-async def runs(
-    root: Controller, node: str, version: str, domain: str = "global", **fields: Any
-) -> None:
+async def runs(root: Controller, node: str, version: str, domain: str = "global", **fields: Any) -> None:
     if not any(each == f"nodes/{node}" for each in root.state.iter_subjects(domain, "nodes")):
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
     report = node_pb2.ActualState(
@@ -62,16 +60,12 @@ async def runs(
         runtime={"health": "RUNTIME_HEALTH_OK"},
         report_time=timestamp(wall_clock_ms()),
     )
-    await root.submit(
-        lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}")
-    )
+    await root.submit(lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}"))
 
 
 async def exempt(root: Controller, number: int, domain: str = "global") -> Any:
     end = timestamp(wall_clock_ms() + 86_400_000)
-    spec = vex_pb2.ExemptionSpec(
-        vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end
-    )
+    spec = vex_pb2.ExemptionSpec(vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end)
     return await root.stub.CreateExemption(
         vex_pb2.CreateExemptionRequest(domain=domain, exemption_id=f"e{number}", spec=spec)
     )

@@ -20,14 +20,7 @@ from souverix.console.pages.attention import next_step_link
 from souverix.internal.v1 import receivers_pb2
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import (
-    artifact_pb2,
-    attention_pb2,
-    node_pb2,
-    observation_pb2,
-    policy_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import artifact_pb2, attention_pb2, node_pb2, observation_pb2, policy_pb2, rollout_pb2
 from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     FACTORY,
@@ -42,9 +35,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     to,
 )
 from tests.unit.controller.features.advisories.queries import items
-from tests.unit.controller.features.rollouts.rollout_steps import (
-    add_nodes,
-)
+from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
 from tests.unit.controller.features.supply.sboms.running import complete, measure, upload, web
 from tests.unit.controller.features.supply.supplied import report, verify_controller
 from tests.unit.controller.harness import Controller
@@ -65,16 +56,10 @@ def incomplete(purl: str) -> bytes:
 def ended(root: Controller, announced: list[Any]) -> int:
     """Returns of how many items a webhook would announce the end."""
     feed, record = root.host.get(AttentionFeed), receivers_pb2.WebhookRecord(open=announced)
-    return len(
-        Announcements(record, 0).due_notifications(
-            (), feed.queue, 0, complete=True, may_exist=feed.may_exist
-        )
-    )
+    return len(Announcements(record, 0).due_notifications((), feed.queue, 0, complete=True, may_exist=feed.may_exist))
 
 
-async def test_suggested_rollout_targets_only_nodes_with_the_component_and_resolves_the_item(
-    root: Controller,
-) -> None:
+async def test_suggested_rollout_targets_only_nodes_with_the_component_and_resolves_the_item(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2")
     await add_nodes(root, "bare", "n1")
@@ -104,9 +89,7 @@ async def test_suggested_rollout_targets_only_nodes_with_the_component_and_resol
     assert not read_assignment(root.state, "global", "nodes/bare").steps
 
 
-async def test_each_declaration_that_supplies_the_version_is_offered_in_turn(
-    root: Controller,
-) -> None:
+async def test_each_declaration_that_supplies_the_version_is_offered_in_turn(root: Controller) -> None:
     async def override(version: str) -> None:
         node = node_pb2.Node(name="nodes/n2", desired_state=to(version))
         await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
@@ -132,11 +115,7 @@ async def test_each_declaration_that_supplies_the_version_is_offered_in_turn(
     [
         ("global", False, "set policy global/web --version web=2"),
         ("zone", True, "set policy global/web --version web=2"),
-        (
-            "zone",
-            False,
-            "create policy zone/fix-web-2 --version web=2 --node-tag shop --priority -1 --wave 10%",
-        ),
+        ("zone", False, "create policy zone/fix-web-2 --version web=2 --node-tag shop --priority -1 --wave 10%"),
     ],
 )
 async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
@@ -144,14 +123,10 @@ async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
 ) -> None:
     await root.declare("zone")
     await release(root, "1", "2", "3")
-    await root.stub.CreateNode(
-        node_pb2.CreateNodeRequest(domain="zone", node_id="n1", spec={"tags": ["shop"]})
-    )
+    await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="zone", node_id="n1", spec={"tags": ["shop"]}))
     await runs(root, "n1", "1", "zone")
     await create_policy(root, "zone/fix-web", "3", tags=["trial"])
-    await create_policy(
-        root, "global/web", "1", tags=["shop"], enforced=enforced, strategy={"max_unavailable": 1}
-    )
+    await create_policy(root, "global/web", "1", tags=["shop"], enforced=enforced, strategy={"max_unavailable": 1})
 
     commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), home)
 
@@ -185,11 +160,7 @@ async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: C
     await release(root, "1", "2", "3")
     await runs(root, "n1", "2")
     await publish(root, flaw(1001, "introduced=2 fixed=4"), flaw(1002, "introduced=6 fixed=7"))
-    await items(
-        root,
-        1,
-        "no later release of web is known to fix the vulnerability souverixctl get affected-nodes",
-    )
+    await items(root, 1, "no later release of web is known to fix the vulnerability souverixctl get affected-nodes")
     await release(root, "4", sbom=None)
     await items(root, 1, "cannot determine whether web 4 is affected: no SBOM souverixctl get")
     await release(root, "5", payload_signature=None)
@@ -202,9 +173,7 @@ async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: C
     await items(root, 1, "--version web=9 ")
     image = complete("pkg:pypi/lib@8", "pkg:npm/left@1.0.0")
     await release(root, "8", sbom=await upload(root, image))
-    await items(
-        root, 1, "web 8 fixes it based on incomplete data (no feed for npm) souverixctl create"
-    )
+    await items(root, 1, "web 8 fixes it based on incomplete data (no feed for npm) souverixctl create")
 
 
 async def test_domain_has_items_only_for_its_own_fixable_vulnerabilities(root: Controller) -> None:
@@ -235,13 +204,9 @@ async def test_domain_has_items_only_for_its_own_fixable_vulnerabilities(root: C
     await items(root, 1, "on hosts")
 
 
-async def test_more_severe_vulnerability_displaces_an_item_without_resolving_it(
-    root: Controller,
-) -> None:
+async def test_more_severe_vulnerability_displaces_an_item_without_resolving_it(root: Controller) -> None:
     await report(root, "host", sbom_of("1"))
-    await publish(
-        root, *(flaw(2000 + n, "introduced=0 fixed=2", "LOW") for n in range(MAX_ITEMS + 5))
-    )
+    await publish(root, *(flaw(2000 + n, "introduced=0 fixed=2", "LOW") for n in range(MAX_ITEMS + 5)))
     before = await items(root, MAX_ITEMS + 1, "not listed individually: 5 (")
     await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"))
     after = await items(root, MAX_ITEMS + 1, "not listed individually: 6 (")
@@ -264,9 +229,7 @@ async def test_item_stays_open_while_the_software_on_its_nodes_is_unknown(root: 
     await runs(root, "n1", "1")
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     await items(
-        root,
-        1,
-        "whether web 2 is affected: the SBOM has not been received or indexed yet (for an air-gapped site",
+        root, 1, "whether web 2 is affected: the SBOM has not been received or indexed yet (for an air-gapped site"
     )
     await runs(root, "n1", "2")
     await items(root, 1, "the currently installed version")
@@ -274,9 +237,7 @@ async def test_item_stays_open_while_the_software_on_its_nodes_is_unknown(root: 
     await items(root, 0)
 
 
-async def test_restart_does_not_resolve_items(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_restart_does_not_resolve_items(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     await report(root, "host", sbom_of("1"))
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     announced = await items(root, 1)
@@ -298,9 +259,7 @@ async def test_restart_does_not_resolve_items(
 
 
 @pytest.mark.parametrize(
-    "sbom",
-    [None, sbom_of("nightly"), incomplete("pkg:pypi/other@1")],
-    ids=["no SBOM", "no order", "omitted"],
+    "sbom", [None, sbom_of("nightly"), incomplete("pkg:pypi/other@1")], ids=["no SBOM", "no order", "omitted"]
 )
 async def test_item_is_resolved_by_an_exemption_but_not_by_a_release_with_unknown_packages(
     root: Controller, sbom: bytes | None
@@ -342,32 +301,21 @@ async def test_suggested_release_must_support_the_node_platforms(root: Controlle
     async def release_for(version: str, architecture: str) -> None:
         digest = sha256_digest(version.encode())
         content = {"platform": {"architecture": architecture}, "digest": digest}
-        await release(
-            root,
-            version,
-            platforms=[content],
-            **signed(platform_list([(architecture, digest)]).encode()),
-        )
+        await release(root, version, platforms=[content], **signed(platform_list([(architecture, digest)]).encode()))
 
     await verify_controller(root, FACTORY)
     await release(root, "1")
     await runs(root, "n1", "1")
     inventory = observation_pb2.Inventory(architecture="aarch64")
-    await root.submit(
-        lambda p: p.write("global", "nodes/n1", INVENTORY, inventory, principal="node:n1")
-    )
+    await root.submit(lambda p: p.write("global", "nodes/n1", INVENTORY, inventory, principal="node:n1"))
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     await release_for("2", "amd64")
-    await items(
-        root, 1, "web 2 would fix the vulnerability, but is not available for arm64 souverixctl get"
-    )
+    await items(root, 1, "web 2 would fix the vulnerability, but is not available for arm64 souverixctl get")
     await release_for("3", "arm64")
     await items(root, 1, "--version web=3 ")
 
 
-async def test_item_is_resolved_by_a_listed_fix_or_a_complete_sbom_without_the_package(
-    root: Controller,
-) -> None:
+async def test_item_is_resolved_by_a_listed_fix_or_a_complete_sbom_without_the_package(root: Controller) -> None:
     later = {"n1": incomplete("pkg:pypi/lib@2"), "n2": complete("pkg:pypi/other@1")}
     for node in later:
         await report(root, node, sbom_of("1"))
@@ -378,21 +326,13 @@ async def test_item_is_resolved_by_a_listed_fix_or_a_complete_sbom_without_the_p
     await items(root, 0)
 
 
-async def test_vulnerability_in_two_components_raises_two_independent_items(
-    root: Controller,
-) -> None:
+async def test_vulnerability_in_two_components_raises_two_independent_items(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2")
     spec = artifact_pb2.ArtifactSpec(
-        kind="ARTIFACT_KIND_FILES",
-        component="db",
-        version="1",
-        sbom=await upload(root, sbom_of("1")),
-        **signed(b"db"),
+        kind="ARTIFACT_KIND_FILES", component="db", version="1", sbom=await upload(root, sbom_of("1")), **signed(b"db")
     )
-    await root.stub.CreateArtifact(
-        artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db-1", spec=spec)
-    )
+    await root.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db-1", spec=spec))
     db = web("1", name="db", digest=spec.digest)
     await runs(root, "n1", "1")
     await measure(root, "n1", web("1"), db)
@@ -404,9 +344,7 @@ async def test_vulnerability_in_two_components_raises_two_independent_items(
     assert (ended(root, [of_db]), ended(root, [of_web])) == (0, 1)
 
 
-async def test_two_vulnerabilities_in_a_component_share_a_rollout_and_resolve_separately(
-    root: Controller,
-) -> None:
+async def test_two_vulnerabilities_in_a_component_share_a_rollout_and_resolve_separately(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2", "3")
     await runs(root, "n1", "1")

@@ -17,14 +17,7 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.supply.trust import effective_policy, load_supply_trust
 from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
-from souverix.v1 import (
-    artifact_pb2,
-    node_pb2,
-    policy_pb2,
-    rollout_pb2,
-    vex_pb2,
-    vulnerability_pb2,
-)
+from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2, vex_pb2, vulnerability_pb2
 from tests.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
@@ -44,9 +37,7 @@ from tests.unit.controller.rpc.neighbours import ALICE, OURS, bind_alice
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
-REFUSED = (
-    "web 1 is affected by CVE-2026-1001 (high), but the severity limit of domain global is medium"
-)
+REFUSED = "web 1 is affected by CVE-2026-1001 (high), but the severity limit of domain global is medium"
 
 
 NAME = "domains/global/policies/web"
@@ -63,9 +54,7 @@ async def start(controller: Controller, version: str, domain: str = "global") ->
 
 
 async def plan(root: Controller, version: str) -> Any:
-    return await root.stub.PreviewPolicy(
-        policy_pb2.PreviewPolicyRequest(name=NAME, spec=staged(version))
-    )
+    return await root.stub.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=NAME, spec=staged(version)))
 
 
 async def changes(root: Controller, version: str) -> dict[str, list[str]]:
@@ -78,21 +67,14 @@ def damage_feeds(root: Controller) -> None:
         db.execute("UPDATE advisory SET content = zeroblob(length(content))")
 
 
-async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities(
-    root: Controller,
-) -> None:
+async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities(root: Controller) -> None:
     await release(root, "1", "3")
     await release(root, "4", sbom=None)
     await runs(root, "n1", "1")
     await runs(root, "n2", "1")
-    assert await changes(root, "3") == {
-        "2: all updates": ["unknown: this controller has no advisory feeds"]
-    }
+    assert await changes(root, "3") == {"2: all updates": ["unknown: this controller has no advisory feeds"]}
     await publish(
-        root,
-        flaw(1001, "introduced=0 fixed=2"),
-        flaw(1002, "introduced=3", "CRITICAL"),
-        flaw(1003, "introduced=0", ""),
+        root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=3", "CRITICAL"), flaw(1003, "introduced=0", "")
     )
     assert await changes(root, "4") == {
         "2: web from 1 to 4": [
@@ -102,11 +84,7 @@ async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities
     }
     await runs(root, "n2", "1", digest="")
     assert sorted(map(vulnerability_lines, (await plan(root, "3")).vulnerability_changes)) == [
-        [
-            "fixes CVE-2026-1001 (high)",
-            "introduces CVE-2026-1002 (critical)",
-            "does not fix CVE-2026-1003 (unknown)",
-        ],
+        ["fixes CVE-2026-1001 (high)", "introduces CVE-2026-1002 (critical)", "does not fix CVE-2026-1003 (unknown)"],
         [
             "introduces CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
             "unknown: version 1: the nodes' measurements match no registered release",
@@ -117,9 +95,7 @@ async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities
 async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: Controller) -> None:
     def policy(id_: str) -> Any:
         spec = policy_pb2.PolicySpec(tags=["none"], **to("1"))
-        return root.stub.CreatePolicy(
-            policy_pb2.CreatePolicyRequest(domain="global", policy_id=id_, spec=spec)
-        )
+        return root.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id=id_, spec=spec))
 
     def node(id_: str, version: str) -> Any:
         return node_pb2.CreateNodeRequest(domain="global", node_id=id_, desired_state=to(version))
@@ -129,17 +105,11 @@ async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: 
     await policy("earlier")
     await limit(root, "MEDIUM", allow_unknown_severity=True)
     await publish(
-        root,
-        flaw(1001, "introduced=0 fixed=3"),
-        flaw(1002, "introduced=0", "MEDIUM"),
-        flaw(1003, "introduced=0", ""),
+        root, flaw(1001, "introduced=0 fixed=3"), flaw(1002, "introduced=0", "MEDIUM"), flaw(1003, "introduced=0", "")
     )
     ways: list[Any] = [
         partial(start, root, "1"),
-        partial(
-            root.stub.CreateNode,
-            node_pb2.CreateNodeRequest(node_id="n2", desired_state={"policy": "earlier"}),
-        ),
+        partial(root.stub.CreateNode, node_pb2.CreateNodeRequest(node_id="n2", desired_state={"policy": "earlier"})),
         partial(policy, "later"),
         partial(root.stub.CreateNode, node("n2", "1")),
     ]
@@ -150,23 +120,16 @@ async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: 
     assert REFUSED in (await plan(root, "1")).blockers
     await release(root, "3")
     batch = node_pb2.BatchCreateNodesRequest(items=[node("n3", "3"), node("n4", "1")])
-    assert [e.status.message for e in (await root.stub.BatchCreateNodes(batch)).results] == [
-        "",
-        REFUSED,
-    ]
+    assert [e.status.message for e in (await root.stub.BatchCreateNodes(batch)).results] == ["", REFUSED]
 
 
-async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(
-    root: Controller,
-) -> None:
+async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(root: Controller) -> None:
     await release(root, "1", "2")
     await add_nodes(root, "n1", is_live=False)
     await runs(root, "n1", "1")
     await start(root, "1")
     await root.clock.advance(seconds=5)
-    await root.stub.UpdatePolicy(
-        policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": staged("2")})
-    )
+    await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": staged("2")}))
     trusted = load_supply_trust(root.state, "global").digest
     await limit(root, "MEDIUM")
     await publish(root, flaw(1001, "introduced=0"))
@@ -174,9 +137,7 @@ async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(
     assert "severity limit" not in str((await plan(root, "2")).blockers)
     tolerant = staged("2")
     tolerant.strategy.max_failures = 3
-    await root.stub.UpdatePolicy(
-        policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": tolerant})
-    )
+    await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": tolerant}))
 
     def assigned_version() -> str:
         node = Assignments(root.state, "global").read_node("nodes/n1")
@@ -190,9 +151,7 @@ async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(
     assert (await root.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=NAME))).rollout.complete
 
     assert await changes(root, "1") == {"1: web from 2 to 1": ["does not fix CVE-2026-1001 (high)"]}
-    await root.stub.ControlRollout(
-        rollout_pb2.ControlRolloutRequest(name=NAME, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
-    )
+    await root.stub.ControlRollout(rollout_pb2.ControlRolloutRequest(name=NAME, action=rollout_pb2.ROLLOUT_ACTION_UNDO))
     await until(lambda: assigned_version() == "1", "the undo")
 
 
@@ -234,9 +193,7 @@ async def test_corrupt_store_still_finds_nodes_and_reports_no_fix(root: Controll
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
 
     async def found(domain: str = "global") -> list[str]:
-        request = vulnerability_pb2.FindVulnerableNodesRequest(
-            vulnerability="cve-2026-1001", domain=domain
-        )
+        request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability="cve-2026-1001", domain=domain)
         return [each.node for each in (await root.stub.FindVulnerableNodes(request)).nodes]
 
     await until(found, "the affected node")
@@ -308,9 +265,7 @@ async def test_severity_limit_fails_closed_and_reports_a_corrupt_store(
     await until(names_damage, "a refusal that names the damage")
 
 
-async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(
-    root: Controller,
-) -> None:
+async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(root: Controller) -> None:
     await root.declare(OURS)
     await bind_alice(root)
     await release(root, "1", "2")
@@ -318,9 +273,7 @@ async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(
     await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=2"))
     root.replica.authorizer.enforced = True
 
-    above = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(
-        name="domains/global/artifacts/web-2"
-    )
+    above = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name="domains/global/artifacts/web-2")
     _, _, message = await refusal(root.stub.ListArtifactVulnerabilities(above, **ALICE))
     assert "requires the viewer role in domain global" in message
     request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged("2"))
@@ -329,9 +282,6 @@ async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(
         (change,) = (await root.stub.PreviewPolicy(request, **ALICE)).vulnerability_changes
         own = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node="z1")
         has = (await root.stub.ListNodeVulnerabilities(own, **ALICE)).vulnerabilities
-        return [each.id for each in (*has, *change.introduced.worst)] == [
-            "CVE-2026-1001",
-            "CVE-2026-1002",
-        ]
+        return [each.id for each in (*has, *change.introduced.worst)] == ["CVE-2026-1001", "CVE-2026-1002"]
 
     await until(is_told, "what the node has, and what the release brings")

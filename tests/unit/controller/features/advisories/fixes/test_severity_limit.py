@@ -11,14 +11,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2
 from tests.advisories import affected, case, record
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.advisories.fixes.flawed import (
-    exempt,
-    flaw,
-    limit,
-    publish,
-    release,
-    sbom_of,
-)
+from tests.unit.controller.features.advisories.fixes.flawed import exempt, flaw, limit, publish, release, sbom_of
 from tests.unit.controller.features.supply.sboms.running import complete, declare, upload
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
@@ -32,9 +25,7 @@ BUSYBOX = {
     "cpe": "cpe:2.3:a:busybox:busybox:1.38.0:-:*:*:*:*:*:*",
     "properties": [{"name": "BR_TYPE", "value": "target"}],
 }
-BUILDROOT = json.dumps(
-    {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": [BUSYBOX]}
-).encode()
+BUILDROOT = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.6", "components": [BUSYBOX]}).encode()
 
 
 async def expect_rejection(root: Controller, sbom: bytes | None, domain: str = "global") -> str:
@@ -46,9 +37,7 @@ async def expect_rejection(root: Controller, sbom: bytes | None, domain: str = "
 
 
 @pytest.mark.parametrize("sbom", ["trivy-cyclonedx", "trivy-spdx"])
-async def test_source_package_advisory_rejects_both_trivy_formats(
-    root: Controller, sbom: str
-) -> None:
+async def test_source_package_advisory_rejects_both_trivy_formats(root: Controller, sbom: str) -> None:
     entry = affected("Debian:12", "zlib", "introduced=0")
     await publish(root, record("CVE-2026-1001", entry, database_specific={"severity": "CRITICAL"}))
     await limit(root, "HIGH")
@@ -60,12 +49,7 @@ async def test_almalinux_severity_is_read_from_the_summary(root: Controller) -> 
     entry = affected("AlmaLinux:9", "squid", "introduced=0 fixed=7:5.5-5.el9_2.1")
     await publish(
         root,
-        record(
-            "ALSA-2023:6266",
-            entry,
-            summary="Critical: squid security update",
-            related=["CVE-2023-46847"],
-        ),
+        record("ALSA-2023:6266", entry, summary="Critical: squid security update", related=["CVE-2023-46847"]),
         record("ALBA-2099:0001", entry, summary="squid bug fix update"),
     )
     await limit(root, "HIGH")
@@ -78,20 +62,14 @@ async def test_almalinux_severity_is_read_from_the_summary(root: Controller) -> 
     [
         pytest.param(BUILDROOT, "CPEs are not matched", id="only CPEs"),
         pytest.param(
-            complete("pkg:pypi/lib@2", "pkg:generic/blob@1"),
-            "unmatched components: blob",
-            id="partly matched",
+            complete("pkg:pypi/lib@2", "pkg:generic/blob@1"), "unmatched components: blob", id="partly matched"
         ),
         pytest.param(None, "no SBOM", id="no SBOM"),
         pytest.param(complete("pkg:npm/left@1.0.0"), "no feed for npm", id="no feed"),
-        pytest.param(
-            sbom_of("nightly"), "may be affected by CVE-2026-1001 (critical)", id="undecided"
-        ),
+        pytest.param(sbom_of("nightly"), "may be affected by CVE-2026-1001 (critical)", id="undecided"),
     ],
 )
-async def test_incomplete_scan_is_rejected_unless_allowed(
-    root: Controller, sbom: bytes | None, reason: str
-) -> None:
+async def test_incomplete_scan_is_rejected_unless_allowed(root: Controller, sbom: bytes | None, reason: str) -> None:
     await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"))
     await limit(root, "HIGH", allow_unknown_severity=True)
     assert reason in await expect_rejection(root, sbom)
@@ -122,9 +100,7 @@ async def test_unknown_severity_is_rejected_unless_allowed_or_exempted(root: Con
     await release(root, "2")
 
 
-async def test_only_the_domain_that_sets_a_limit_can_allow_unknown_results(
-    root: Controller,
-) -> None:
+async def test_only_the_domain_that_sets_a_limit_can_allow_unknown_results(root: Controller) -> None:
     await root.declare("zone")
     digest = load_supply_trust(root.state, "zone").digest
     await limit(root, "HIGH")
@@ -167,15 +143,11 @@ async def test_kernel_typed_as_operating_system_is_an_unmatched_component(root: 
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     await limit(root, "HIGH")
     sbom = json.loads(complete("pkg:pypi/lib@2"))
-    sbom["components"].append(
-        {"type": "operating-system", "name": "kernel", "cpe": "cpe:/o:linux:linux_kernel:6.6.73"}
-    )
+    sbom["components"].append({"type": "operating-system", "name": "kernel", "cpe": "cpe:/o:linux:linux_kernel:6.6.73"})
     assert "unmatched components: kernel" in await expect_rejection(root, json.dumps(sbom).encode())
 
 
-async def test_fix_in_a_module_stream_overrides_the_advisories_of_other_streams(
-    root: Controller,
-) -> None:
+async def test_fix_in_a_module_stream_overrides_the_advisories_of_other_streams(root: Controller) -> None:
     newer, own = (
         record(
             f"ALSA-2099:{stream}",
@@ -186,8 +158,7 @@ async def test_fix_in_a_module_stream_overrides_the_advisories_of_other_streams(
         for stream in (20, 18)
     )
     vulnerable, fixed = (
-        complete(f"pkg:rpm/alma/nodejs@{version}-1.module_el9?distro=alma-9.2")
-        for version in ("18.8.0", "18.10.0")
+        complete(f"pkg:rpm/alma/nodejs@{version}-1.module_el9?distro=alma-9.2") for version in ("18.8.0", "18.10.0")
     )
     await limit(root, "HIGH")
     await publish(root, newer)
@@ -198,19 +169,13 @@ async def test_fix_in_a_module_stream_overrides_the_advisories_of_other_streams(
     await release(root, "2", sbom=await upload(root, fixed))
 
 
-async def test_rejection_explains_how_to_send_a_missing_sbom_across_an_air_gap(
-    root: Controller,
-) -> None:
+async def test_rejection_explains_how_to_send_a_missing_sbom_across_an_air_gap(root: Controller) -> None:
     await limit(root, "HIGH")
     assert "bundle export" not in await expect_rejection(root, BUILDROOT)
 
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     sbom = sbom_of("2")
-    reference = {
-        "digest": sha256_digest(sbom),
-        "media_type": "application/vnd.cyclonedx+json",
-        "size_bytes": len(sbom),
-    }
+    reference = {"digest": sha256_digest(sbom), "media_type": "application/vnd.cyclonedx+json", "size_bytes": len(sbom)}
     *_, message = await refusal(release(root, "2", sbom=reference))
     assert "the SBOM has not been received or indexed yet" in message
     assert "bundle export --with-payload" in message

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from souverix.client.vulnerabilities import format_fixed_version
-from tests.unit.controller.features.advisories.queries import (
-    exposures,
-    listing,
-)
+from tests.unit.controller.features.advisories.queries import exposures, listing
 from tests.unit.controller.harness import Controller
 
 AFFECTED, UNAFFECTED, UNCOVERED = "AFFECTED", "NOT_AFFECTED", "UNKNOWN_NO_FEED"
@@ -21,6 +18,4 @@ async def get_exposure(root: Controller, id_: str = KERNEL_CVE) -> str:
 async def list_fixes(root: Controller) -> list[str]:
     """Returns the FIXED IN column of all findings."""
     vulnerabilities = (await listing(root)).vulnerabilities
-    return [
-        format_fixed_version(finding) for entry in vulnerabilities for finding in entry.findings
-    ]
+    return [format_fixed_version(finding) for entry in vulnerabilities for finding in entry.findings]

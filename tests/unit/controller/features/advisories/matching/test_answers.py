@@ -21,14 +21,7 @@ from souverix.v1 import artifact_pb2, domain_pb2, observation_pb2, vex_pb2
 from souverix.v1 import vulnerability_pb2 as pb
 from tests.advisories import CASES, affected, case, record
 from tests.feeds import import_at
-from tests.unit.controller.features.advisories.queries import (
-    CVE,
-    exposures,
-    gaps_in,
-    learn,
-    listing,
-    settled,
-)
+from tests.unit.controller.features.advisories.queries import CVE, exposures, gaps_in, learn, listing, settled
 from tests.unit.controller.features.supply.sboms.running import (
     FIXED,
     LOG4J,
@@ -75,11 +68,7 @@ async def test_each_case_has_the_expected_outcome(root: Controller) -> None:
     assert await fixes("debian") == {"CVE-2099-0002": {"5.0-2+deb12u1"}, "CVE-2099-0004": {""}}
     assert await fixes("ubuntu") == {"CVE-2099-0006": {"3.1-1ubuntu0.3"}}
     assert await fixes("rhel") == {"CVE-2099-0007": el9}
-    assert await fixes("almalinux") == {
-        "CVE-2099-0007": el9,
-        "CVE-2099-0008": el9,
-        "CVE-2099-0009": {"?"},
-    }
+    assert await fixes("almalinux") == {"CVE-2099-0007": el9, "CVE-2099-0008": el9, "CVE-2099-0009": {"?"}}
     assert await fixes("image") == {
         "CVE-2099-0011": {"2.15.0"},
         "x_TEST-13": {"0.17.0"},
@@ -137,9 +126,7 @@ async def test_inconclusive_match_is_reported_as_unknown(root: Controller) -> No
     }
     reply = await listing(root)
     assert (reply.coverage.nodes, reply.coverage.unknown_nodes, len(gaps_in(reply))) == (9, 7, 7)
-    assert {"no current advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(
-        reply
-    ).keys()
+    assert {"no current advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(reply).keys()
     assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
 
 
@@ -160,9 +147,7 @@ async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: 
 
     spec = vex_pb2.ExemptionSpec(vulnerability="GHSA-aaaa", reason="not used", component="web")
     spec.expire_time.FromDatetime(utc_now() + timedelta(days=1))
-    await root.stub.CreateExemption(
-        vex_pb2.CreateExemptionRequest(domain="global", exemption_id="e", spec=spec)
-    )
+    await root.stub.CreateExemption(vex_pb2.CreateExemptionRequest(domain="global", exemption_id="e", spec=spec))
     (found,) = (await listing(root)).vulnerabilities
     assert (found.affected_nodes, found.suppressed_nodes, found.finding_count) == (1, 2, 1)
     assert await exposures(root, include_suppressed=True) == {
@@ -177,9 +162,7 @@ async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: 
     assert set(await exposures(root, include_suppressed=True)) == {"container", "silent"}
 
 
-async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_restart(
-    tmp_path: Path,
-) -> None:
+async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_restart(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await top.start()
@@ -276,9 +259,7 @@ async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -
     assert not await exposures(root, include_unknown=True)
 
 
-async def test_unreadable_record_is_a_coverage_gap_and_does_not_affect_others(
-    root: Controller,
-) -> None:
+async def test_unreadable_record_is_a_coverage_gap_and_does_not_affect_others(root: Controller) -> None:
     await report(root, "fixed", FIXED)
     await learn(root, LOG4SHELL, b"{")
     assert gaps_in(await listing(root)) == {"1 unreadable record in the Maven archive": 1}

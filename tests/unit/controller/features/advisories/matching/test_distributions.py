@@ -26,13 +26,7 @@ from tests.unit.controller.features.advisories.matching.exposures import (
     get_exposure,
     list_fixes,
 )
-from tests.unit.controller.features.advisories.queries import (
-    exposures,
-    gaps_in,
-    items,
-    learn,
-    listing,
-)
+from tests.unit.controller.features.advisories.queries import exposures, gaps_in, items, learn, listing
 from tests.unit.controller.features.supply.sboms.running import complete
 from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
@@ -42,9 +36,7 @@ DEBIAN_RECORDS = (
     record(
         KERNEL_CVE,
         affected("Debian:11", "linux", "introduced=0 fixed=5.10.209-2"),
-        affected(
-            "Debian:12", "linux", "introduced=0 fixed=6.1.76-1", versions=["6.1.76-1~bpo11+1"]
-        ),
+        affected("Debian:12", "linux", "introduced=0 fixed=6.1.76-1", versions=["6.1.76-1~bpo11+1"]),
         affected("Debian:13", "linux", "introduced=0 fixed=6.6.15-1"),
         published="2024-01-31T13:15:10Z",
     ),
@@ -124,9 +116,7 @@ async def test_host_is_affected_until_it_runs_the_fixed_kernel(root: Controller)
     ("packages", "fix"),
     [
         pytest.param(
-            [signed_kernel("6.1.0-17-amd64", "6.1.76-1")],
-            "6.1.76-1 (reboot required)",
-            id="upgraded-in-place",
+            [signed_kernel("6.1.0-17-amd64", "6.1.76-1")], "6.1.76-1 (reboot required)", id="upgraded-in-place"
         ),
         pytest.param(
             [OLD_KERNEL, signed_kernel("6.5.0-0.deb12.4-amd64", "6.5.10-1~bpo12+1")],
@@ -134,9 +124,7 @@ async def test_host_is_affected_until_it_runs_the_fixed_kernel(root: Controller)
             id="newer-but-vulnerable",
         ),
         pytest.param(
-            [OLD_KERNEL, package("linux-image-6.1.0-18-amd64-dbg", "6.1.76-1", "linux")],
-            "6.1.76-1",
-            id="debug-symbols",
+            [OLD_KERNEL, package("linux-image-6.1.0-18-amd64-dbg", "6.1.76-1", "linux")], "6.1.76-1", id="debug-symbols"
         ),
     ],
 )
@@ -162,9 +150,7 @@ async def test_only_kernels_in_a_scanner_sbom_match_kernel_advisories(
     root: Controller, name: str, source: str, expected: str
 ) -> None:
     await learn(root, *DEBIAN_RECORDS)
-    await report(
-        root, "edge", complete(f"pkg:deb/debian/{name}@6.1.69-1?distro=debian-12&upstream={source}")
-    )
+    await report(root, "edge", complete(f"pkg:deb/debian/{name}@6.1.69-1?distro=debian-12&upstream={source}"))
     assert await get_exposure(root) == expected
 
 
@@ -184,11 +170,7 @@ async def test_package_is_matched_against_the_release_that_it_came_from(
     root: Controller, system: str, version: str, series: str, fixes: list[str]
 ) -> None:
     await learn(root, *DEBIAN_RECORDS)
-    await report(
-        root,
-        "edge",
-        host("6.0.0-amd64", signed_kernel("6.0.0-amd64", version, series), system=system),
-    )
+    await report(root, "edge", host("6.0.0-amd64", signed_kernel("6.0.0-amd64", version, series), system=system))
     assert await list_fixes(root) == fixes
     assert not gaps_in(await listing(root))
 
@@ -228,20 +210,15 @@ async def test_foreign_kernel_is_unknown_only_for_kernel_vulnerabilities(
 
 
 @pytest.mark.parametrize(
-    ("version", "expected"),
-    [("2.41-12", UNAFFECTED), ("2.41-12+rpt1", UNCOVERED), ("2.40-5+rpt1", AFFECTED)],
+    ("version", "expected"), [("2.41-12", UNAFFECTED), ("2.41-12+rpt1", UNCOVERED), ("2.40-5+rpt1", AFFECTED)]
 )
-async def test_third_party_rebuild_is_never_ruled_out(
-    root: Controller, version: str, expected: str
-) -> None:
+async def test_third_party_rebuild_is_never_ruled_out(root: Controller, version: str, expected: str) -> None:
     await learn(root, *DEBIAN_RECORDS)
     await report(root, "edge", host("", package("libc6", version, "glibc"), system="debian 13"))
     assert await get_exposure(root, GLIBC_CVE) == expected
 
 
-@pytest.mark.parametrize(
-    ("id_", "published"), [("DLA-9001-1", "2025-01-20"), ("CVE-2099-0001", "2024-06-30")]
-)
+@pytest.mark.parametrize(("id_", "published"), [("DLA-9001-1", "2025-01-20"), ("CVE-2099-0001", "2024-06-30")])
 async def test_end_of_life_release_is_unknown_despite_remaining_records(
     root: Controller, id_: str, published: str
 ) -> None:
@@ -253,9 +230,7 @@ async def test_end_of_life_release_is_unknown_despite_remaining_records(
     assert gaps_in(await listing(root)) == {"no current advisories for Debian 10": 1}
 
 
-@pytest.mark.parametrize(
-    ("running", "expected"), [("5.4.0-1112-fips", AFFECTED), ("5.4.0-1116-fips", UNAFFECTED)]
-)
+@pytest.mark.parametrize(("running", "expected"), [("5.4.0-1112-fips", AFFECTED), ("5.4.0-1116-fips", UNAFFECTED)])
 async def test_fips_kernel_is_matched_against_ubuntus_own_archive(
     root: Controller, running: str, expected: str
 ) -> None:
@@ -266,9 +241,7 @@ async def test_fips_kernel_is_matched_against_ubuntus_own_archive(
         "introduced=0 fixed=5.4.0-1116.126",
         versions=["5.4.0-1112.122"],
     )
-    await import_at(
-        root.stub, tar_xz_of([record("USN-7393-1", entry, upstream=["UBUNTU-CVE-2024-23848"])])
-    )
+    await import_at(root.stub, tar_xz_of([record("USN-7393-1", entry, upstream=["UBUNTU-CVE-2024-23848"])]))
     packages = (
         package("linux-image-5.4.0-1112-fips", "5.4.0-1112.122", "linux-signed-fips"),
         package("linux-modules-5.4.0-1112-fips", "5.4.0-1112.122", "linux-fips"),
@@ -291,10 +264,7 @@ async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
 ) -> None:
     # The records are invented.
     ranges = "introduced=0 fixed=5.15.0-900.910"
-    entries = (
-        affected("Ubuntu:22.04:LTS", "linux", ranges),
-        affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", ranges),
-    )
+    entries = (affected("Ubuntu:22.04:LTS", "linux", ranges), affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", ranges))
     await learn(root, advisory := record("CVE-2099-0001", *entries))
     kernel = package("linux-image-5.15.0-100-generic", version, source)
     await report(root, "edge", host("5.15.0-100-generic", kernel, system="ubuntu 22.04"))
@@ -308,24 +278,14 @@ async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
     assert not gaps_in(await listing(root))
 
 
-@pytest.mark.parametrize(
-    ("build", "expected"), [("2.2", AFFECTED), ("2.10.6", AFFECTED), ("2.10.7", UNAFFECTED)]
-)
-async def test_fips_build_is_judged_by_its_own_stream(
-    root: Controller, build: str, expected: str
-) -> None:
+@pytest.mark.parametrize(("build", "expected"), [("2.2", AFFECTED), ("2.10.6", AFFECTED), ("2.10.7", UNAFFECTED)])
+async def test_fips_build_is_judged_by_its_own_stream(root: Controller, build: str, expected: str) -> None:
     # UBUNTU-CVE-2025-26465 at commit 120d1c6. The notice is invented, and repeats the main stream's entry.
     cve, prefix, fips = "CVE-2025-26465", "1:7.2p2-4ubuntu2.fips.", "Ubuntu:Pro:FIPS:16.04:LTS"
-    main = affected(
-        "Ubuntu:Pro:16.04:LTS", "openssh", "introduced=0 fixed=1:7.2p2-4ubuntu2.10+esm7"
-    )
-    updates = affected(
-        fips, "openssh", f"introduced=0 fixed={prefix}2.10.7", versions=[f"{prefix}2.10.6"]
-    )
+    main = affected("Ubuntu:Pro:16.04:LTS", "openssh", "introduced=0 fixed=1:7.2p2-4ubuntu2.10+esm7")
+    updates = affected(fips, "openssh", f"introduced=0 fixed={prefix}2.10.7", versions=[f"{prefix}2.10.6"])
     certified = affected(fips, "openssh", "introduced=0", versions=[f"{prefix}2.2"])
-    await report(
-        root, "edge", host("", package("ssh", prefix + build, "openssh"), system="ubuntu 16.04")
-    )
+    await report(root, "edge", host("", package("ssh", prefix + build, "openssh"), system="ubuntu 16.04"))
 
     await learn(root, notice := record("USN-9001-1", main, upstream=[cve]))
     assert await get_exposure(root, cve) == "UNKNOWN_VERSION"
@@ -335,9 +295,7 @@ async def test_fips_build_is_judged_by_its_own_stream(
     assert await list_fixes(root) == ([f"{prefix}2.10.7"] if expected == AFFECTED else [])
 
 
-@pytest.mark.parametrize(
-    ("version", "expected"), [("0.142+rpt1", UNCOVERED), ("0.142+nmu1", UNAFFECTED)]
-)
+@pytest.mark.parametrize(("version", "expected"), [("0.142+rpt1", UNCOVERED), ("0.142+nmu1", UNAFFECTED)])
 async def test_third_party_rebuild_of_a_native_package_is_not_ruled_out(
     root: Controller, version: str, expected: str
 ) -> None:
@@ -360,9 +318,7 @@ async def test_vendor_kernel_in_a_scanner_sbom_is_not_ruled_out(
     root: Controller, name: str, source: str, expected: str
 ) -> None:
     await learn(root, *DEBIAN_RECORDS)
-    await report(
-        root, "edge", complete(f"pkg:deb/debian/{name}@23.1-1?distro=debian-12&upstream={source}")
-    )
+    await report(root, "edge", complete(f"pkg:deb/debian/{name}@23.1-1?distro=debian-12&upstream={source}"))
     assert await get_exposure(root) == expected
 
 
@@ -379,8 +335,7 @@ async def test_listed_version_is_affected_despite_another_releases_suffix(root: 
 
 
 @pytest.mark.parametrize(
-    ("system", "version", "expected"),
-    [("debian 10", "2.28-10", UNCOVERED), ("debian 13", "2.41-12", UNAFFECTED)],
+    ("system", "version", "expected"), [("debian 10", "2.28-10", UNCOVERED), ("debian 13", "2.41-12", UNAFFECTED)]
 )
 async def test_record_without_a_feed_rules_out_only_the_releases_that_it_names(
     root: Controller, system: str, version: str, expected: str
@@ -390,16 +345,10 @@ async def test_record_without_a_feed_rules_out_only_the_releases_that_it_names(
     assert await get_exposure(root, GLIBC_CVE) == expected
 
 
-async def test_search_reports_only_the_gaps_that_may_hide_the_vulnerability(
-    root: Controller,
-) -> None:
+async def test_search_reports_only_the_gaps_that_may_hide_the_vulnerability(root: Controller) -> None:
     await learn(root, *DEBIAN_RECORDS)
     nodejs = package("nodejs", "20.20.2-1nodesource1", "nodejs")
-    await report(
-        root,
-        "edge",
-        host("", nodejs, package("libc6", "2.41-12+rpt1", "glibc"), system="debian 13"),
-    )
+    await report(root, "edge", host("", nodejs, package("libc6", "2.41-12+rpt1", "glibc"), system="debian 13"))
     reason = "the Debian feed does not cover third-party builds: glibc"
     assert gaps_in(await listing(root)) == {f"{reason}, nodejs": 1}
 

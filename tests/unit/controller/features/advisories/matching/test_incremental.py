@@ -81,9 +81,7 @@ class World:
     def scan(self, matches: Matches, pairs: list[tuple[int, int]]) -> VulnerabilityScan:
         """Returns a scan of pairs of row and document."""
         rows, documents = np.array(pairs).T
-        uses = SbomUses(
-            documents, rows, np.zeros_like(rows), [SbomLocation("zone")], len(set(rows))
-        )
+        uses = SbomUses(documents, rows, np.zeros_like(rows), [SbomLocation("zone")], len(set(rows)))
         feeds = list(self.stores.feeds.feeds().values())
         return VulnerabilityScan(self.stores, matches, feeds, Suppressions(), uses)
 
@@ -180,10 +178,7 @@ def test_data_added_after_matching_is_reported_as_unknown(world: World) -> None:
     old, new = (world.scan(matches, [(0, document)]) for document in (0, 1))
     assert old.exposure("OLD") == artifact_pb2.EXPOSURE_NOT_AFFECTED
     assert old.exposure("NEW") == new.exposure("OLD") == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ
-    assert (old.locations_with_pending_sbom(), new.locations_with_pending_sbom()) == (
-        set(),
-        {("zone", "")},
-    )
+    assert (old.locations_with_pending_sbom(), new.locations_with_pending_sbom()) == (set(), {("zone", "")})
 
 
 def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:

@@ -37,10 +37,7 @@ OLD, FIXED = "5.14.0-427.13.1.el9_4", "5.14.0-427.20.1.el9_4"
 KERNEL_PACKAGES = ("kernel", "kernel-core", "kernel-modules-extra", "python3-perf")
 ADVISORY = record(
     KERNEL_CVE,
-    *(
-        affected("Red Hat:enterprise_linux:9::baseos", name, f"introduced=0 fixed={FIXED}")
-        for name in KERNEL_PACKAGES
-    ),
+    *(affected("Red Hat:enterprise_linux:9::baseos", name, f"introduced=0 fixed={FIXED}") for name in KERNEL_PACKAGES),
 )
 
 
@@ -90,10 +87,7 @@ async def test_host_is_affected_until_it_runs_the_fixed_kernel(
 
 @pytest.mark.parametrize(
     ("file", "reason"),
-    [
-        ("rpmdb.sqlite", "file is not a database"),
-        ("Packages", "the Berkeley DB format is not supported"),
-    ],
+    [("rpmdb.sqlite", "file is not a database"), ("Packages", "the Berkeley DB format is not supported")],
 )
 async def test_unreadable_database_is_unknown_even_if_dpkg_lists_packages(
     root: Controller, tmp_path: Path, file: str, reason: str

@@ -36,9 +36,7 @@ OUTCOMES = {
     "debian-same-flaw-again": {"debian-12 libalder1": yes("5.0-2+deb12u1")},
     "debian-unfixed": {"debian-12 birch": yes("", SeverityLevel.UNIMPORTANT)},
     "withdrawn": {},
-    "ubuntu-purl-names-the-fix": {
-        "ubuntu-22.04 libcedar2": yes("3.1-1ubuntu0.3", SeverityLevel.LOW)
-    },
+    "ubuntu-purl-names-the-fix": {"ubuntu-22.04 libcedar2": yes("3.1-1ubuntu0.3", SeverityLevel.LOW)},
     "redhat-streams": {"rhel-9 elm-libs": yes("1:3.0.7-28.el9_4")},
     "alma-related": {"almalinux-9 elm-libs": yes("1:3.0.7-28.el9_4")},
     "alma-other-module-stream": {"almalinux-9 fir": unknown(UnknownReason.OTHER_STREAM)},

@@ -6,12 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.advisories.osv.evaluation import (
-    MatchStatus,
-    UnknownReason,
-    evaluate,
-    find_metadata_gap,
-)
+from controller.features.advisories.osv.evaluation import MatchStatus, UnknownReason, evaluate, find_metadata_gap
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.sbom import read_contents
@@ -28,11 +23,7 @@ def component(purl: str) -> SbomComponent:
 def answer(purl: str, *entries: dict[str, Any]) -> str:
     """Returns `NO`, a doubt, or the fixed version."""
     verdict = evaluate(read_advisory(record("x_1", *entries)), component(purl))
-    return (
-        NO
-        if verdict.status is MatchStatus.NOT_AFFECTED
-        else verdict.unknown_reason or verdict.fixed_version
-    )
+    return NO if verdict.status is MatchStatus.NOT_AFFECTED else verdict.unknown_reason or verdict.fixed_version
 
 
 @pytest.mark.parametrize(
@@ -47,10 +38,7 @@ def answer(purl: str, *entries: dict[str, Any]) -> str:
         ("introduced=1 limit=2 limit=3", {"2": UNFIXED, "3": NO}),
         ("introduced=1 limit=2 limit=*", {"3": UNFIXED}),
         ("introduced=0", {"latest": UNFIXED, "": UNFIXED}),
-        (
-            "introduced=0 fixed=2",
-            {"latest": UnknownReason.BAD_VERSION, "": UnknownReason.BAD_VERSION},
-        ),
+        ("introduced=0 fixed=2", {"latest": UnknownReason.BAD_VERSION, "": UnknownReason.BAD_VERSION}),
         ("fixed=2", {"1": UnknownReason.BAD_RANGE}),
     ],
 )
@@ -120,9 +108,7 @@ def test_match_is_inconclusive_without_the_distribution_release() -> None:
         ("maven/oak@1", UnknownReason.NO_NAMESPACE),
     ],
 )
-def test_incomplete_component_metadata_is_reported_as_a_gap(
-    purl: str, doubt: UnknownReason
-) -> None:
+def test_incomplete_component_metadata_is_reported_as_a_gap(purl: str, doubt: UnknownReason) -> None:
     assert find_metadata_gap(component(purl)) is doubt
 
 

@@ -87,16 +87,8 @@ def test_timestamps_and_summary_are_parsed() -> None:
         ({}, {"severity": [V4]}, (SeverityLevel.CRITICAL, 9.3)),
         ({"database_specific": {"severity": "MODERATE"}}, {}, (SeverityLevel.MEDIUM, 0)),
         ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "low**"}}, (SeverityLevel.LOW, 0)),
-        (
-            {"severity": [V3]},
-            {"ecosystem_specific": {"urgency": "high"}},
-            (SeverityLevel.HIGH, 7.5),
-        ),
-        (
-            {"severity": [V3]},
-            {"ecosystem_specific": {"urgency": "end-of-life"}},
-            (SeverityLevel.HIGH, 7.5),
-        ),
+        ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "high"}}, (SeverityLevel.HIGH, 7.5)),
+        ({"severity": [V3]}, {"ecosystem_specific": {"urgency": "end-of-life"}}, (SeverityLevel.HIGH, 7.5)),
     ],
 )
 def test_severity_is_parsed(

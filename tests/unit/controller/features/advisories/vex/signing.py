@@ -19,9 +19,7 @@ VENDOR, STRANGER = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
 
 def signed(content: bytes, key: ec.EllipticCurvePrivateKey = VENDOR) -> vex_pb2.VexDocumentSpec:
-    return vex_pb2.VexDocumentSpec(
-        content=content, signature=key.sign(content, ec.ECDSA(hashes.SHA256()))
-    )
+    return vex_pb2.VexDocumentSpec(content=content, signature=key.sign(content, ec.ECDSA(hashes.SHA256())))
 
 
 def vendor(**fields: Any) -> artifact_pb2.TrustedSigner:
@@ -45,6 +43,4 @@ def gateway(**fields: Any) -> artifact_pb2.ArtifactSpec:
 
 def exemption(duration_s: int = 86_400, **fields: Any) -> vex_pb2.ExemptionSpec:
     fields = {"vulnerability": CVE, "reason": "lookups are off", **fields}
-    return vex_pb2.ExemptionSpec(
-        expire_time={"seconds": wall_clock_ms() // 1000 + duration_s}, **fields
-    )
+    return vex_pb2.ExemptionSpec(expire_time={"seconds": wall_clock_ms() // 1000 + duration_s}, **fields)

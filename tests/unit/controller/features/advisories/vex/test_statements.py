@@ -9,11 +9,7 @@ from typing import Any
 
 import pytest
 
-from controller.features.advisories.vex.documents import (
-    MAX_CONTENT_BYTES,
-    VexVerdict,
-    verify_document,
-)
+from controller.features.advisories.vex.documents import MAX_CONTENT_BYTES, VexVerdict, verify_document
 from controller.features.advisories.vex.products import HOST, Product, release_product
 from controller.features.advisories.vex.suppressions import Suppressions, SuppressionSource
 from controller.features.supply.sboms.component import SbomComponent
@@ -53,10 +49,7 @@ def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: An
 
 
 def suppresses(
-    *documents: bytes | VexDocumentSpec,
-    package: SbomComponent = JAR,
-    product: Product = IMAGE,
-    **signer: Any,
+    *documents: bytes | VexDocumentSpec, package: SbomComponent = JAR, product: Product = IMAGE, **signer: Any
 ) -> bool:
     verdicts = [(SOURCE, verdict_on(each, **signer)) for each in documents]
     assert all(each.status.signers for _, each in verdicts)
@@ -91,11 +84,7 @@ def test_statement_applies_only_to_its_product_and_vulnerability(
 def test_statement_about_one_platform_does_not_affect_another() -> None:
     platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
     spec, document = gateway(platforms=platforms), openvex(OTHER_DIGEST)
-    assert [
-        each
-        for each in ("arm", "amd", "")
-        if suppresses(document, product=release_product(spec, each))
-    ] == ["arm"]
+    assert [each for each in ("arm", "amd", "") if suppresses(document, product=release_product(spec, each))] == ["arm"]
 
 
 def test_aliases_match_unless_the_statement_is_about_another_cve() -> None:
@@ -105,12 +94,8 @@ def test_aliases_match_unless_the_statement_is_about_another_cve() -> None:
 
 
 @pytest.mark.parametrize("status", ["affected", "under_investigation"])
-@pytest.mark.parametrize(
-    ("zone", "is_suppressed"), [("+01:00", True), ("Z", False), ("-01:00", False)]
-)
-def test_latest_statement_across_documents_takes_precedence(
-    status: str, zone: str, is_suppressed: bool
-) -> None:
+@pytest.mark.parametrize(("zone", "is_suppressed"), [("+01:00", True), ("Z", False), ("-01:00", False)])
+def test_latest_statement_across_documents_takes_precedence(status: str, zone: str, is_suppressed: bool) -> None:
     both = openvex(DIGEST), openvex(LOGGER, status=status, timestamp=f"2020-01-01T00:00:00{zone}")
     assert suppresses(*both) == suppresses(*both[::-1]) == is_suppressed
 
@@ -140,11 +125,7 @@ def test_cyclonedx_statement_applies_to_component_versions_within_its_product() 
     assert suppresses(cyclonedx(versions=[{"range": "vers:maven/>=2.14|<3"}]))
     assert not suppresses(cyclonedx(), product=NEXT_IMAGE)
     assert not suppresses(cyclonedx(), package=DEB)
-    for versions in (
-        {"range": "vers:maven/<2"},
-        {"range": "vers:"},
-        {"version": "2.14.1", "status": "affected"},
-    ):
+    for versions in ({"range": "vers:maven/<2"}, {"range": "vers:"}, {"version": "2.14.1", "status": "affected"}):
         assert not suppresses(cyclonedx(versions=[versions]))
     assert verdict_on(cyclonedx(ref="urn:cdx:1/1#jar")).status.unidentified_count == 1
 
@@ -168,10 +149,7 @@ def test_unrelated_csaf_document_suppresses_nothing(old: str, new: str) -> None:
 @pytest.mark.parametrize("document", [openvex(), openvex(LOGGER)], ids=["no product", "a package"])
 def test_attestation_applies_to_its_subject(document: bytes) -> None:
     payload = statement("https://openvex.dev/ns", json.loads(document), "1a" * 32)
-    ours, theirs = (
-        VexDocumentSpec(content=sign_envelope(PAYLOAD_TYPE, payload, key))
-        for key in (VENDOR, STRANGER)
-    )
+    ours, theirs = (VexDocumentSpec(content=sign_envelope(PAYLOAD_TYPE, payload, key)) for key in (VENDOR, STRANGER))
     assert suppresses(ours)
     assert not suppresses(ours, product=NEXT_IMAGE)
     assert not verdict_on(theirs).statements
@@ -196,9 +174,7 @@ def test_signer_is_trusted_until_its_certificate_expires() -> None:
 
 
 UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
-    "not signed by any signer": VexDocumentSpec(
-        content=openvex(LOGGER), signature=signed(openvex(DIGEST)).signature
-    ),
+    "not signed by any signer": VexDocumentSpec(content=openvex(LOGGER), signature=signed(openvex(DIGEST)).signature),
     "not signed; provide": VexDocumentSpec(content=openvex(DIGEST)),
     "is not one of": openvex(DIGEST, status="fine"),
     "is not a valid timestamp": openvex(DIGEST, timestamp="yesterday"),
@@ -267,9 +243,7 @@ def test_exemption_applies_regardless_of_vex_statements(fields: Any, covered: An
         ("logger-core !shell", False),
     ],
 )
-def test_every_program_that_uses_a_library_must_be_unaffected(
-    statements: str, is_suppressed: bool
-) -> None:
+def test_every_program_that_uses_a_library_must_be_unaffected(statements: str, is_suppressed: bool) -> None:
     """`statements` lists products from the oldest statement to the latest, and "!" marks an affected product."""
     proxy, shell, client = (
         SbomComponent(JAR.package._replace(name=name), "1") for name in ("proxy", "shell", "client")
@@ -284,9 +258,7 @@ def test_every_program_that_uses_a_library_must_be_unaffected(
         )
         for year, name in enumerate(statements.split(), 2020)
     ]
-    suppressions = Suppressions(
-        [(SOURCE, verdict_on(document)) for document in documents], (), NOW_MS
-    )
+    suppressions = Suppressions([(SOURCE, verdict_on(document)) for document in documents], (), NOW_MS)
     assert (suppressions.find("zone", [CVE], JAR, IMAGE, dependents) is not None) == is_suppressed
 
 
@@ -305,9 +277,7 @@ def test_go_build_metadata_distinguishes_products() -> None:
         (OTHER_DIGEST, f"pkg:oci/gateway@{OTHER_DIGEST}"),
     ],
 )
-def test_statement_about_another_image_does_not_apply_through_the_sbom_root(
-    version: str, product: str
-) -> None:
+def test_statement_about_another_image_does_not_apply_through_the_sbom_root(version: str, product: str) -> None:
     root = SbomComponent(Package("oci", "", "gateway"), version)
     suppressions = Suppressions([(SOURCE, verdict_on(openvex(product)))], (), NOW_MS)
     assert suppressions.find("zone", [CVE], JAR, IMAGE, {JAR: {root}}) is None

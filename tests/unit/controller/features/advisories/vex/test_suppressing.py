@@ -20,14 +20,7 @@ from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.console.resources.actions import build_resource_action
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import (
-    artifact_pb2,
-    domain_pb2,
-    node_pb2,
-    observation_pb2,
-    vex_pb2,
-    vulnerability_pb2,
-)
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, observation_pb2, vex_pb2, vulnerability_pb2
 from tests import advisories
 from tests.advisories import CASES, case
 from tests.feeds import archive_of, import_at
@@ -44,13 +37,7 @@ from tests.unit.controller.features.advisories.vex.signing import (
     signed,
     vendor,
 )
-from tests.unit.controller.features.supply.sboms.running import (
-    add_node,
-    carry,
-    measure,
-    start_apart,
-    upload,
-)
+from tests.unit.controller.features.supply.sboms.running import add_node, carry, measure, start_apart, upload
 from tests.unit.controller.features.supply.supplied import create, verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
@@ -70,9 +57,7 @@ async def add_host(place: Controller, node: str, sbom: str = "image", domain: st
     await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
     await place.host.blobs.put(digest := sha256_digest(document), document, domain)
     blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(document))
-    await record(
-        place, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob])
-    )
+    await record(place, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob]))
 
 
 async def learn(place: Controller, advisory: str = "maven-three-entries") -> None:
@@ -96,28 +81,21 @@ async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]
     async def exposures() -> Any:
         found: dict[str, int] = {}
         for node in nodes:
-            request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(
-                node=node.id, include_suppressed=True
-            )
+            request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node=node.id, include_suppressed=True)
             reply = await place.stub.ListNodeVulnerabilities(request)
             found.update((node.id, e.exposure) for e in reply.vulnerabilities if e.id == cve)
         return len(found) == of and found
 
     found = await until(exposures, f"{of} nodes with {cve}")
     hidden = {node for node in found if found[node] == artifact_pb2.EXPOSURE_SUPPRESSED}
-    affected = await place.stub.FindVulnerableNodes(
-        vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=cve)
-    )
+    affected = await place.stub.FindVulnerableNodes(vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=cve))
     assert {each.node for each in affected.nodes} == found.keys() - hidden
     return hidden
 
 
 async def check_case(root: Controller, name: str, expected: set[str], of: int, cve: str) -> None:
     await verify_controller(root, vendor())
-    assert (
-        "not signed by any signer"
-        in (await declare(root, "other", signed(case(name), STRANGER))).problem
-    )
+    assert "not signed by any signer" in (await declare(root, "other", signed(case(name), STRANGER))).problem
     assert not await suppressed(root, of, cve)
 
     document = await declare(root, "trusted", signed(case(name)))
@@ -143,9 +121,7 @@ async def check_case(root: Controller, name: str, expected: set[str], of: int, c
         ("cyclonedx-vex", {"named"}),
     ],
 )
-async def test_image_cases_have_the_expected_outcomes(
-    root: Controller, name: str, expected: set[str]
-) -> None:
+async def test_image_cases_have_the_expected_outcomes(root: Controller, name: str, expected: set[str]) -> None:
     """Three releases and a host have the very same SBOM."""
     sbom = await upload(root, case("sbom-image"))
     for node, spec in {
@@ -156,9 +132,7 @@ async def test_image_cases_have_the_expected_outcomes(
         await create(root, spec, node)
         await add_node(root, node)
         await measure(
-            root,
-            node,
-            node_pb2.ComponentState(name=spec.component, version=spec.version, digest=spec.digest),
+            root, node, node_pb2.ComponentState(name=spec.component, version=spec.version, digest=spec.digest)
         )
     await add_host(root, "host")
     await learn(root)
@@ -193,10 +167,7 @@ async def test_document_applies_while_its_signer_is_trusted_for_vex(root: Contro
     await add_host(root, "host")
     await learn(root)
     await verify_controller(root, vendor(uses=["SIGNER_USE_PAYLOAD", "SIGNER_USE_SBOM"]))
-    assert (
-        "does not grant SIGNER_USE_VEX"
-        in (await declare(root, "d", signed(openvex(LOGGER)))).problem
-    )
+    assert "does not grant SIGNER_USE_VEX" in (await declare(root, "d", signed(openvex(LOGGER)))).problem
     assert not await suppressed(root)
     await verify_controller(root, vendor())
     assert await suppressed(root)
@@ -214,9 +185,7 @@ async def test_document_applies_while_its_signer_is_trusted_for_vex(root: Contro
 
 async def test_suppression_does_not_affect_ancestor_or_sibling_domains(root: Controller) -> None:
     for domain, parent in {"a": "global", "b": "global", "c": "global", "below": "a"}.items():
-        await root.stub.CreateDomain(
-            domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
-        )
+        await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent}))
         await add_host(root, domain, domain=domain)
     await add_host(root, "top")
     await learn(root)
@@ -230,9 +199,7 @@ async def test_suppression_does_not_affect_ancestor_or_sibling_domains(root: Con
     assert await suppressed(root, 5) == {"b"}
 
 
-async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(
-    tmp_path: Path,
-) -> None:
+async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = await start_apart(tree)
         await add_host(zone, "host")
@@ -276,16 +243,11 @@ async def test_invalid_declarations_are_rejected(root: Controller) -> None:
         ("hosts_only", exemption(hosts_only=True, component="gateway")),
     ):
         assert f"spec.{field}" in (await refusal(exempt(root, spec)))[2]
-    for problem, content in (
-        ("not OpenVEX", b"{}"),
-        ("split", openvex(DIGEST) + b" " * api.MAX_SPEC_BYTES),
-    ):
+    for problem, content in (("not OpenVEX", b"{}"), ("split", openvex(DIGEST) + b" " * api.MAX_SPEC_BYTES)):
         assert problem in (await refusal(declare(root, "d", signed(content))))[2]
 
 
-async def test_documents_per_domain_are_limited(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_documents_per_domain_are_limited(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api, "MAX_DOCUMENTS", 1)
     spec = signed(openvex(DIGEST))
     first = await declare(root, "first", spec)
@@ -303,15 +265,11 @@ async def test_cli_manages_vex_documents_and_exemptions(root: Controller, tmp_pa
     spec = signed(openvex(DIGEST, "a name") + b" " * api.MAX_SPEC_BYTES)
     (tmp_path / "vex").write_bytes(spec.content)
     (tmp_path / "sig").write_bytes(b'{"base64Signature":"%b"}' % base64.b64encode(spec.signature))
-    assert "has no effect" in await run(
-        f"create vex-document global/d {tmp_path}/vex --signature {tmp_path}/sig"
-    )
+    assert "has no effect" in await run(f"create vex-document global/d {tmp_path}/vex --signature {tmp_path}/sig")
     await verify_controller(root, vendor())
     assert "ignored 1 statement" in await run("get vex-documents")
     assert "vendor" in await run("describe vex-document global/d")
-    await run(
-        f"create exemption global/e --vulnerability {CVE} --reason off --duration 1d --hosts-only"
-    )
+    await run(f"create exemption global/e --vulnerability {CVE} --reason off --duration 1d --hosts-only")
     await run("set exemption global/e --duration 30d")
     assert "hosts" in await run("get exemptions")
     await run("delete exemption global/e")
@@ -324,30 +282,20 @@ def test_the_console_has_no_form_that_needs_a_file() -> None:
 
 
 @pytest.mark.parametrize("sbom", ["trivy-cyclonedx", "trivy-spdx"])
-async def test_statement_about_a_program_suppresses_only_its_libraries(
-    root: Controller, sbom: str
-) -> None:
+async def test_statement_about_a_program_suppresses_only_its_libraries(root: Controller, sbom: str) -> None:
     """The statement has the form of .vex/trivy.openvex.json in github.com/aquasecurity/trivy at 1f2798d.
 
     The image contains terraform, built with Go 1.23.3, and gofmt, built with Go 1.26.8.
     """
     await verify_controller(root, vendor())
     artifact = await create(root, gateway(sbom=await upload(root, case(sbom))), "image")
-    entries = [
-        advisories.affected("Go", name, "introduced=0")
-        for name in ("stdlib", "github.com/cloudflare/circl")
-    ]
+    entries = [advisories.affected("Go", name, "introduced=0") for name in ("stdlib", "github.com/cloudflare/circl")]
     await import_at(root.stub, archive_of([advisories.record(CVE, *entries)]))
-    product = {
-        "@id": "pkg:golang/github.com/hashicorp/terraform",
-        "subcomponents": [{"@id": "pkg:golang/stdlib"}],
-    }
+    product = {"@id": "pkg:golang/github.com/hashicorp/terraform", "subcomponents": [{"@id": "pkg:golang/stdlib"}]}
 
     document = await declare(root, "terraform", signed(openvex(product)))
 
-    request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(
-        name=artifact.name, include_suppressed=True
-    )
+    request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name=artifact.name, include_suppressed=True)
     (listed,) = (await root.stub.ListArtifactVulnerabilities(request)).vulnerabilities
     assert {finding.purl: finding.HasField("suppression") for finding in listed.findings} == {
         "pkg:golang/stdlib@v1.23.3": True,

@@ -75,26 +75,20 @@ def web(version: str, **fields: Any) -> node_pb2.ComponentState:
 async def measure(place: Controller, node: str, *components: node_pb2.ComponentState) -> None:
     report = node_pb2.ActualState(components=components)
     await place.replica.journal().submit(
-        lambda p: p.write(
-            place.domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}"
-        )
+        lambda p: p.write(place.domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}")
     )
 
 
 async def answer(place: Controller, **exposures: str) -> artifact_pb2.FindAffectedNodesResponse:
     """Waits until these nodes have these exposures, and all others are not affected."""
-    request = artifact_pb2.FindAffectedNodesRequest(
-        purl=LOG4J, version_range="[2.0,2.17.1)", include_unknown=True
-    )
+    request = artifact_pb2.FindAffectedNodesRequest(purl=LOG4J, version_range="[2.0,2.17.1)", include_unknown=True)
     expected = {n: artifact_pb2.Exposure.Value(f"EXPOSURE_{e}") for n, e in exposures.items()}
 
     async def matching() -> Any:
         reply = await place.stub.FindAffectedNodes(request)
         return reply if {n.node: n.exposure for n in reply.nodes} == expected else None
 
-    found: artifact_pb2.FindAffectedNodesResponse = await until(
-        matching, f"{exposures} at {place.domain}"
-    )
+    found: artifact_pb2.FindAffectedNodesResponse = await until(matching, f"{exposures} at {place.domain}")
     return found
 
 

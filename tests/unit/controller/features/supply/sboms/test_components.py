@@ -22,9 +22,7 @@ def contents(*items: dict[str, Any], **document: Any) -> Sbom:
 
 
 def properties(**values: str) -> list[dict[str, str]]:
-    return [
-        {"name": f"aquasecurity:trivy:{name}", "value": value} for name, value in values.items()
-    ]
+    return [{"name": f"aquasecurity:trivy:{name}", "value": value} for name, value in values.items()]
 
 
 @pytest.mark.parametrize(
@@ -35,9 +33,7 @@ def properties(**values: str) -> list[dict[str, str]]:
         (
             item(
                 "pkg:deb/debian/libssl3@3.0-1?epoch=1",
-                properties=properties(
-                    SrcName="openssl", SrcVersion="3.0", SrcRelease="1", SrcEpoch="1"
-                ),
+                properties=properties(SrcName="openssl", SrcVersion="3.0", SrcRelease="1", SrcEpoch="1"),
             ),
             "openssl",
             "1:3.0-1",
@@ -45,9 +41,7 @@ def properties(**values: str) -> list[dict[str, str]]:
         (item("pkg:deb/debian/openssl@3.0-1?arch=source"), "openssl", "3.0-1"),
         (item("pkg:deb/debian/openssl@3.0-1?arch=amd64", tags=["source"]), "openssl", "3.0-1"),
         (
-            item(
-                "pkg:rpm/redhat/dbus-libs@1.12.20-8.el9?epoch=1&upstream=dbus-1.12.20-8.el9.src.rpm"
-            ),
+            item("pkg:rpm/redhat/dbus-libs@1.12.20-8.el9?epoch=1&upstream=dbus-1.12.20-8.el9.src.rpm"),
             "dbus",
             "1:1.12.20-8.el9",
         ),
@@ -73,9 +67,7 @@ def test_package_is_its_own_source_if_others_of_its_type_declare_one() -> None:
 
 
 def test_listed_source_packages_do_not_make_binary_packages_their_own_source() -> None:
-    found = contents(
-        item("pkg:deb/debian/openssl@3?arch=source"), item("pkg:deb/debian/libssl3@3?arch=amd64")
-    )
+    found = contents(item("pkg:deb/debian/openssl@3?arch=source"), item("pkg:deb/debian/libssl3@3?arch=amd64"))
     assert SbomComponent(LIBSSL, "3") in found.components
     assert found.without_sources == frozenset()
 
@@ -99,9 +91,7 @@ def test_sbom_covers_its_listed_package_types_by_default() -> None:
     ],
     ids=str,
 )
-def test_document_level_compositions_determine_coverage(
-    composition: dict[str, Any], covers: set[str]
-) -> None:
+def test_document_level_compositions_determine_coverage(composition: dict[str, Any], covers: set[str]) -> None:
     metadata = {"component": {"type": "device", "name": "host", "bom-ref": "root"}}
     found = contents(item("pkg:npm/a@1"), metadata=metadata, compositions=[composition])
     assert found.covers == covers

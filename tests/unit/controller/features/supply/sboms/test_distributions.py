@@ -31,9 +31,7 @@ from controller.features.supply.sboms.sbom import read_contents
         ("pkg:apk/a?distro=Alpine:v3.19", "alpine", "3.19"),
     ],
 )
-def test_distribution_release_is_parsed_from_the_package_url(
-    purl: str, distribution: str, release: str
-) -> None:
+def test_distribution_release_is_parsed_from_the_package_url(purl: str, distribution: str, release: str) -> None:
     found = read_purl(purl)
     assert found is not None
     assert (found.package.namespace, found.distro_release) == (distribution, release)

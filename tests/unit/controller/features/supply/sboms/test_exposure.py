@@ -46,8 +46,7 @@ def agents_document(packages: Packages, version: str = "") -> bytes:
 def scanned(*purls: str, **more: Any) -> bytes:
     """An SBOM of some scanner that says nothing of what it covers."""
     components = [
-        {"type": "library", "bom-ref": str(number), "name": "x", "purl": purl}
-        for number, purl in enumerate(purls)
+        {"type": "library", "bom-ref": str(number), "name": "x", "purl": purl} for number, purl in enumerate(purls)
     ]
     document = {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components, **more}
     return json.dumps(document).encode()
@@ -65,9 +64,7 @@ async def read(root: Controller, document: bytes) -> None:
 
 
 async def ask(root: Controller, purl: str, range_: str = "") -> Any:
-    request = artifact_pb2.FindAffectedNodesRequest(
-        purl=purl, version_range=range_, include_unknown=True
-    )
+    request = artifact_pb2.FindAffectedNodesRequest(purl=purl, version_range=range_, include_unknown=True)
     return await root.stub.FindAffectedNodes(request)
 
 
@@ -84,9 +81,7 @@ async def test_unscanned_package_types_are_unknown(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
     reply = await ask(root, "pkg:maven/org.apache.logging.log4j/log4j-core", "<2.17.1")
-    assert [(n.node, n.exposure) for n in reply.nodes] == [
-        (NODE, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED)
-    ]
+    assert [(n.node, n.exposure) for n in reply.nodes] == [(NODE, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED)]
     assert (reply.counts.not_affected, reply.counts.unknown_not_covered) == (0, 1)
     assert await exposure(root, "pkg:deb/debian/bash") == "NOT_AFFECTED"
     # Other interpreters of the host may have it, in another version.
@@ -95,9 +90,7 @@ async def test_unscanned_package_types_are_unknown(root: Controller) -> None:
     assert await exposure(root, "pkg:pypi/zope-interface", "<7") == "AFFECTED"
 
 
-async def test_bundled_interpreter_is_found(
-    root: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_bundled_interpreter_is_found(root: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         patched.setattr(sys, "prefix", str(tmp_path))
         assert not LinuxHost(tmp_path).packages().conda
@@ -243,12 +236,8 @@ async def test_possible_package_match_is_unknown(root: Controller) -> None:
     assert await exposure(root, "pkg:deb/debian/curl", "<8") == "UNKNOWN_VERSION"
 
 
-@pytest.mark.parametrize(
-    ("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")]
-)
-async def test_sbom_can_declare_its_own_completeness(
-    root: Controller, aggregate: str, told: str
-) -> None:
+@pytest.mark.parametrize(("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")])
+async def test_sbom_can_declare_its_own_completeness(root: Controller, aggregate: str, told: str) -> None:
     await read(root, scanned("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
     assert await exposure(root, "pkg:npm/semver") == told
     assert await exposure(root, "pkg:maven/a/b") == told
@@ -257,25 +246,19 @@ async def test_sbom_can_declare_its_own_completeness(
 
 
 @pytest.mark.parametrize(
-    ("version", "told"),
-    [("12 (bookworm)", "AFFECTED"), ("11 (bullseye)", "NOT_AFFECTED"), ("", "UNKNOWN_VERSION")],
+    ("version", "told"), [("12 (bookworm)", "AFFECTED"), ("11 (bullseye)", "NOT_AFFECTED"), ("", "UNKNOWN_VERSION")]
 )
 async def test_fix_in_one_distribution_release_does_not_apply_to_another(
     root: Controller, version: str, told: str
 ) -> None:
     await read(root, agents_document(DEBIAN_HOST, version))
-    for purl in (
-        "pkg:deb/debian/glibc?distro=debian-12",
-        "pkg:deb/debian/glibc?arch=source&distro=bookworm",
-    ):
+    for purl in ("pkg:deb/debian/glibc?distro=debian-12", "pkg:deb/debian/glibc?arch=source&distro=bookworm"):
         assert await exposure(root, purl, "<2.36-9+deb12u5") == told
         assert await exposure(root, purl, "<2.36-9+deb12u4") == "NOT_AFFECTED"
     assert await exposure(root, "pkg:deb/debian/glibc", "<2.36-9+deb12u5") == "AFFECTED"
 
 
-async def test_plain_name_matches_all_package_types_with_their_own_version_ordering(
-    root: Controller,
-) -> None:
+async def test_plain_name_matches_all_package_types_with_their_own_version_ordering(root: Controller) -> None:
     await read(
         root,
         scanned(

@@ -81,9 +81,7 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, se
                 assert lineage.releases[0].software_version == versions[node]
 
 
-async def test_node_is_not_read_until_its_releases_are_indexed_too(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_node_is_not_read_until_its_releases_are_indexed_too(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     root = tree.add("global")
     await tree.start()
     await declare(root, "global", "1", sbom=await upload(root, AFFECTED))

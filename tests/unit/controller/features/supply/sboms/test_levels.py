@@ -40,9 +40,7 @@ async def sync_now(zone: Controller) -> None:
         pass
 
 
-async def test_all_levels_can_answer_queries_wherever_the_release_is_declared(
-    tmp_path: Path,
-) -> None:
+async def test_all_levels_can_answer_queries_wherever_the_release_is_declared(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
@@ -70,9 +68,7 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
             await sync_now(zone)
             both = (VULNERABLE, b" " + VULNERABLE)
             stored = [
-                p.host.blobs.owners.uploaded.find_owning_domains(sha256_digest(d))
-                for p in (top, zone)
-                for d in both
+                p.host.blobs.owners.uploaded.find_owning_domains(sha256_digest(d)) for p in (top, zone) for d in both
             ]
             return all([await each for each in stored])
 
@@ -81,9 +77,7 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
             await answer(place, a="AFFECTED", b="AFFECTED")
 
 
-async def test_bundles_include_sboms_with_payloads_with_artifacts_or_on_request(
-    tmp_path: Path,
-) -> None:
+async def test_bundles_include_sboms_with_payloads_with_artifacts_or_on_request(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = await start_apart(tree)
         piece = payload_pb2.UploadPayloadRequest(digest=content_of("1"), size_bytes=1, data=b"1")
@@ -156,12 +150,7 @@ async def test_referencing_another_zones_sbom_grants_no_access(tmp_path: Path) -
         for domain, gets in (("ours", False), ("theirs", True)):
             child = PlayedChild(top, f"{domain}-control", domain)
             await child.begin()
-            for claimed, sbom in (
-                ("ours", own),
-                ("ours", foreign),
-                ("global", foreign),
-                ("theirs", foreign),
-            ):
+            for claimed, sbom in (("ours", own), ("ours", foreign), ("global", foreign), ("theirs", foreign)):
                 want = {"domain": claimed, "digests": chunks[:1], "sbom": sbom.digest}
                 await child.send(want_chunks=want)
                 assert bool((await child.receive("chunk")).data) == (gets and claimed == "theirs")

@@ -2,12 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.supply.sboms.purls import (
-    Package,
-    purl_version_range,
-    read_purl,
-    read_range,
-)
+from controller.features.supply.sboms.purls import Package, purl_version_range, read_purl, read_range
 from controller.features.supply.sboms.version_ranges import InRange, InvalidRange
 
 OPENSSL = Package("deb", "debian", "openssl")
@@ -112,9 +107,7 @@ def test_version_that_is_invalid_for_its_scheme_is_unknown() -> None:
     assert range_.evaluate("") is InRange.UNKNOWN
 
 
-@pytest.mark.parametrize(
-    "text", ["<=<1", "vers:deb", "vers:/<1", "<1|" * 65 + "<1", "<" + "1" * 2000, "<é", "|", "<"]
-)
+@pytest.mark.parametrize("text", ["<=<1", "vers:deb", "vers:/<1", "<1|" * 65 + "<1", "<" + "1" * 2000, "<é", "|", "<"])
 def test_invalid_range_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRange):
         read_range(text, OPENSSL)

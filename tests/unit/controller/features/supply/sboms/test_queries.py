@@ -27,9 +27,7 @@ def bom_of(**versions: str) -> bytes:
     return json.dumps(document).encode()
 
 
-async def who_runs(
-    root: Controller, range_: str, purl: str = "pkg:deb/debian/openssl", **more: Any
-) -> Any:
+async def who_runs(root: Controller, range_: str, purl: str = "pkg:deb/debian/openssl", **more: Any) -> Any:
     request = artifact_pb2.FindAffectedNodesRequest(purl=purl, version_range=range_, **more)
     return await root.stub.FindAffectedNodes(request)
 
@@ -41,9 +39,7 @@ async def settled(root: Controller, holds: Any) -> Any:
     return reply
 
 
-async def test_nodes_running_a_component_are_found_and_unknown_nodes_are_counted(
-    root: Controller,
-) -> None:
+async def test_nodes_running_a_component_are_found_and_unknown_nodes_are_counted(root: Controller) -> None:
     await report(root, "old", bom_of(openssl="3.0.9", bash="5"))
     await report(root, "new", bom_of(openssl="3.0.11"))
     await report(root, "other", bom_of(bash="5"))
@@ -85,9 +81,7 @@ async def test_results_are_paginated_and_invalid_queries_are_rejected(root: Cont
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_nodes_with_an_unknown_version_scheme_are_reported_as_unknown(
-    root: Controller,
-) -> None:
+async def test_nodes_with_an_unknown_version_scheme_are_reported_as_unknown(root: Controller) -> None:
     document = json.loads(bom_of())
     document["components"] = [{"type": "library", "name": "x", "purl": "pkg:generic/x@7"}]
     await report(root, "odd", json.dumps(document).encode())

@@ -70,9 +70,7 @@ async def test_release_package_is_found_by_measured_digest(root: Controller) -> 
     )
     old = next(each for each in reply.nodes if each.node == "old")
     assert list(old.components) == [
-        artifact_pb2.ComponentExposure(
-            exposure="EXPOSURE_NOT_AFFECTED", sbom_digest=sha256_digest(HOST)
-        ),
+        artifact_pb2.ComponentExposure(exposure="EXPOSURE_NOT_AFFECTED", sbom_digest=sha256_digest(HOST)),
         artifact_pb2.ComponentExposure(
             component="web",
             exposure="EXPOSURE_AFFECTED",
@@ -107,9 +105,7 @@ async def test_results_reflect_artifact_changes(root: Controller) -> None:
     async def change(sbom: Any) -> None:
         artifact = artifact_pb2.Artifact(name=ARTIFACT, spec={"sbom": sbom})
         mask: Any = {"paths": ["spec.sbom"]}
-        await root.stub.UpdateArtifact(
-            artifact_pb2.UpdateArtifactRequest(artifact=artifact, update_mask=mask)
-        )
+        await root.stub.UpdateArtifact(artifact_pb2.UpdateArtifactRequest(artifact=artifact, update_mask=mask))
 
     await change(vulnerable := await upload(root, VULNERABLE))
     await answer(root, n="AFFECTED")
@@ -120,23 +116,17 @@ async def test_results_reflect_artifact_changes(root: Controller) -> None:
     await answer(root, n="UNKNOWN_NO_SBOM")
 
 
-async def test_lineage_includes_and_compares_releases(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_lineage_includes_and_compares_releases(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lineage, "MAX_VERSIONS", 3)
     await declare(root, "global", "1", sbom=await upload(root, VULNERABLE))
     await declare(root, "global", "2", sbom=await upload(root, FIXED))
     spec: Any = {"kind": "ARTIFACT_KIND_FILES", "component": "db", "version": "5"}
     spec |= {"digest": content_of("5"), "sbom": await upload(root, HOST)}
-    await root.stub.CreateArtifact(
-        artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db", spec=spec)
-    )
+    await root.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db", spec=spec))
     await add_node(root, "n")
 
     async def ask(**fields: Any) -> Any:
-        return await root.stub.GetSbomLineage(
-            artifact_pb2.GetSbomLineageRequest(node="n", **fields)
-        )
+        return await root.stub.GetSbomLineage(artifact_pb2.GetSbomLineageRequest(node="n", **fields))
 
     async def recorded(*components: node_pb2.ComponentState) -> None:
         async def is_newest() -> bool:
@@ -151,17 +141,11 @@ async def test_lineage_includes_and_compares_releases(
         await recorded(web(version), db, web("7", name="modem"))
 
     reply = await ask(component="web")
-    assert [(v.component, v.software_version) for v in reply.releases] == [
-        ("web", "2"),
-        ("web", "1"),
-        ("db", "5"),
-    ]
+    assert [(v.component, v.software_version) for v in reply.releases] == [("web", "2"), ("web", "1"), ("db", "5")]
     assert [version.digest for version in reply.versions] == [sha256_digest(HOST)]
     assert list(reply.unknown_components) == ["modem"]
     assert list(reply.changes) == [
-        artifact_pb2.ComponentChange(
-            purl=LOG4J, versions_before=["2.14.1"], versions_after=["2.17.1"]
-        )
+        artifact_pb2.ComponentChange(purl=LOG4J, versions_before=["2.14.1"], versions_after=["2.17.1"])
     ]
     assert not (await ask()).compared
     assert "modem" in (await refusal(ask(component="modem")))[2]
@@ -174,9 +158,7 @@ DOCUMENTS = st.integers(exposure.NOT_MEASURED, 4)
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), DOCUMENTS, st.lists(DOCUMENTS, max_size=3))))
-def test_shared_document_sets_match_per_document_evaluation(
-    changes: list[tuple[int, int, list[int]]],
-) -> None:
+def test_shared_document_sets_match_per_document_evaluation(changes: list[tuple[int, int, list[int]]]) -> None:
     affected, unknown, uncovered, _ = np.eye(4, dtype=np.bool_)
     ranks = DocumentRanks(PackageMatches(affected, unknown, uncovered, (), 4))
     columns = NodeColumns()
@@ -191,7 +173,4 @@ def test_shared_document_sets_match_per_document_evaluation(
             nodes.put_releases(np.array([row]), releases)
             plain[row] = [host, *releases]
     expected = [max(RANK[ranks.exposure(d)] for d in documents) for documents in plain.values()]
-    assert nodes.evaluate(ranks, columns.in_domains({"ours"})).tolist() == [
-        *expected,
-        exposure.UNSELECTED,
-    ]
+    assert nodes.evaluate(ranks, columns.in_domains({"ours"})).tolist() == [*expected, exposure.UNSELECTED]

@@ -27,9 +27,7 @@ def component(name: str, version: str = "1.0", **more: Any) -> dict[str, Any]:
 
 
 def document(*components: dict[str, Any], **more: Any) -> bytes:
-    return json.dumps(
-        {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components, **more}
-    ).encode()
+    return json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components, **more}).encode()
 
 
 def reason(data: bytes) -> str:
@@ -125,9 +123,7 @@ def test_root_that_depends_on_every_package_is_read() -> None:
 
 def test_duplicate_item_is_reported_with_its_list() -> None:
     depends = [{"ref": "a", "dependsOn": ["b", "c", "b"]}]
-    with pytest.raises(
-        BadDocument, match="dependencies/0/dependsOn: the list contains duplicate items"
-    ):
+    with pytest.raises(BadDocument, match="dependencies/0/dependsOn: the list contains duplicate items"):
         read_sbom(document(component("a"), dependencies=depends))
 
 
@@ -170,11 +166,7 @@ def test_spdx_packages_are_read_by_their_package_urls() -> None:
     cpe = {"referenceType": "cpe23Type", "referenceLocator": "cpe:2.3:a:x:a:1:*:*:*:*:*:*:*"}
     found = read_sbom(
         spdx(
-            {
-                "name": "a",
-                "versionInfo": "1",
-                "externalRefs": [cpe, *purls("pkg:npm/a", "pkg:gem/a@2")],
-            },
+            {"name": "a", "versionInfo": "1", "externalRefs": [cpe, *purls("pkg:npm/a", "pkg:gem/a@2")]},
             {"name": "b", "versionInfo": "NOASSERTION"},
             {"name": "c", "externalRefs": purls("pkg:deb/debian/c@3")},
             {"name": "debian", "versionInfo": "12.5", "primaryPackagePurpose": "OPERATING_SYSTEM"},
@@ -211,9 +203,7 @@ def test_trivy_spdx_and_cyclonedx_have_the_same_contents() -> None:
     from_spdx, from_cyclonedx = read_sbom(case("trivy-spdx")), read_sbom(case("trivy-cyclonedx"))
     for field in ("components", "incomplete", "covers", "without_sources", "dependents"):
         assert getattr(from_spdx, field) == getattr(from_cyclonedx, field), field
-    sources = {
-        entry.package.name: (entry.source, entry.source_version) for entry in from_spdx.components
-    }
+    sources = {entry.package.name: (entry.source, entry.source_version) for entry in from_spdx.components}
     assert sources["bsdutils"] == ("util-linux", "2.38.1-5+deb12u3")
     assert sources["zlib1g"] == ("zlib", "1:1.2.13.dfsg-1")
     assert [entry.package.name for entry in from_spdx.incomplete] == ["terraform"]
@@ -222,10 +212,7 @@ def test_trivy_spdx_and_cyclonedx_have_the_same_contents() -> None:
 @pytest.mark.parametrize(
     ("header", "name"),
     [
-        (
-            b'{"@context":"https://spdx.org/rdf/3.0.1/spdx-context.jsonld","@graph":[',
-            "SPDX 3 .*Yocto",
-        ),
+        (b'{"@context":"https://spdx.org/rdf/3.0.1/spdx-context.jsonld","@graph":[', "SPDX 3 .*Yocto"),
         (b"\x28\xb5\x2f\xfd", "Yocto's SPDX 2.2"),
         (b"index.json".ljust(257, b"\0") + b"ustar\0", "tar archive"),
         (b"\x1f\x8b", "gzip"),
@@ -233,9 +220,7 @@ def test_trivy_spdx_and_cyclonedx_have_the_same_contents() -> None:
     ],
     ids=["spdx3", "zstd", "tar", "gzip", "tag-value"],
 )
-def test_unsupported_format_is_named_regardless_of_size(
-    header: bytes, name: str, tmp_path: Path
-) -> None:
+def test_unsupported_format_is_named_regardless_of_size(header: bytes, name: str, tmp_path: Path) -> None:
     """The first header is from Yocto's core-image-minimal in github.com/savoirfairelinux/vulnscout at e6e85e3."""
     with pytest.raises(BadDocument, match=name):
         read_sbom(header + b"[" * 40)
@@ -267,10 +252,7 @@ def test_dependents_are_recorded_only_if_all_are_known(
 @pytest.mark.parametrize(("kind", "count"), [("CONTAINS", 1), ("DEPENDS_ON", 0)])
 def test_spdx_root_does_not_use_a_library_merely_by_containing_it(kind: str, count: int) -> None:
     """The root of a syft 1.44.0 document contains every package."""
-    packages = [
-        {"name": name, "SPDXID": name, "externalRefs": purls(f"pkg:npm/{name}@1")}
-        for name in ("app", "lib")
-    ]
+    packages = [{"name": name, "SPDXID": name, "externalRefs": purls(f"pkg:npm/{name}@1")} for name in ("app", "lib")]
     relationships = [
         {"spdxElementId": first, "relationshipType": type_, "relatedSpdxElement": second}
         for first, type_, second in (

@@ -32,9 +32,7 @@ def store(tmp_path: Path) -> Iterator[SbomStore]:
     opened.close()
 
 
-def find(
-    store: SbomStore, package: Package, text: str = "", qualifiers: str = ""
-) -> PackageMatches:
+def find(store: SbomStore, package: Package, text: str = "", qualifiers: str = "") -> PackageMatches:
     return store.find(parse_package_query(package.purl() + qualifiers, text))
 
 
@@ -62,9 +60,7 @@ def test_document_that_threads_add_concurrently_is_indexed_once(store: SbomStore
     documents = [(str(number), sbom((OPENSSL, "1"))) for number in range(100)]
 
     with ThreadPoolExecutor(4) as threads:
-        results = list(
-            threads.map(store.add, ([document] for document in documents for _ in range(4)))
-        )
+        results = list(threads.map(store.add, ([document] for document in documents for _ in range(4))))
 
     assert results == [store.lookup([digest]) for digest, _ in documents for _ in range(4)]
     assert affected(store, "*") == list(range(100))
@@ -85,9 +81,7 @@ def test_packages_are_found_after_a_failed_transaction_is_retried(store: SbomSto
 
 def test_incomparable_versions_are_reported_separately(store: SbomStore) -> None:
     package = Package("pypi", "", "x")
-    store.add(
-        [("a", sbom((package, "odd one"))), ("b", sbom((package, "odd one"), (package, "1")))]
-    )
+    store.add([("a", sbom((package, "odd one"))), ("b", sbom((package, "odd one"), (package, "1")))])
     found = find(store, package, "<2")
     assert found.affected.tolist() == [False, True]
     assert found.unknown.tolist() == [True, False]
@@ -99,18 +93,13 @@ def test_rejected_documents_have_a_number_and_no_components(store: SbomStore) ->
     assert affected(store, "*") == [1]
 
 
-def test_index_matches_a_scan_across_segments_and_batches(
-    store: SbomStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_index_matches_a_scan_across_segments_and_batches(store: SbomStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "SEGMENT_SIZE", 64)
     monkeypatch.setattr(tables, "BITMAP_BYTES", 8)
     monkeypatch.setattr(tables, "MAX_LIST_MEMBERS", 3)
     chance = random.Random(5)
     packages = [Package("deb", "debian", f"p{n}") for n in range(5)]
-    documents = [
-        sbom(*{(chance.choice(packages), str(chance.randrange(4))) for _ in range(4)})
-        for _ in range(300)
-    ]
+    documents = [sbom(*{(chance.choice(packages), str(chance.randrange(4))) for _ in range(4)}) for _ in range(300)]
     numbered = [(f"d{n}", each) for n, each in enumerate(documents)]
     while numbered:
         lot = chance.randint(1, 50)
@@ -126,9 +115,7 @@ def test_index_matches_a_scan_across_segments_and_batches(
             assert affected(store, f"<{bound}", package) == scanned
 
 
-def test_index_persists_and_is_rebuilt_if_its_layout_differs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_index_persists_and_is_rebuilt_if_its_layout_differs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "sboms.sqlite"
     first = SbomStore(path)
     first.add([("a", sbom((OPENSSL, "1")))])
@@ -156,9 +143,7 @@ def test_full_index_accepts_no_more_documents(tmp_path: Path) -> None:
     store.close()
 
 
-def test_index_falls_back_to_memory_on_a_read_only_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_index_falls_back_to_memory_on_a_read_only_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "disk_unwritable_reason", lambda directory: "the disk is full")
     store = SbomStore(tmp_path / "sboms.sqlite")
     store.add([("a", sbom((OPENSSL, "3.0.9")))])
@@ -174,15 +159,11 @@ def test_documents_are_found_by_source_package(store: SbomStore) -> None:
     for qualifiers in ("", "?arch=source"):
         found = find(store, OPENSSL, "<=3.0.9", qualifiers)
         assert found.affected.tolist() == [True]
-        assert [(each.purl, each.is_in(0)) for each in found.versions] == [
-            ("pkg:deb/debian/libssl3@3.0.9%2Bb1", True)
-        ]
+        assert [(each.purl, each.is_in(0)) for each in found.versions] == [("pkg:deb/debian/libssl3@3.0.9%2Bb1", True)]
     assert not find(store, libssl, "", "?arch=source").affected.any()
 
 
-def test_documents_that_do_not_cover_a_package_type_are_reported_separately(
-    store: SbomStore,
-) -> None:
+def test_documents_that_do_not_cover_a_package_type_are_reported_separately(store: SbomStore) -> None:
     deb, all_ = frozenset({"deb"}), frozenset({ALL_TYPES})
     store.add(
         [

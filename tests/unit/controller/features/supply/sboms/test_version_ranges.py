@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.supply.sboms.version_ranges import (
-    InRange,
-    InvalidRange,
-    parse_constraints,
-    parse_range,
-)
+from controller.features.supply.sboms.version_ranges import InRange, InvalidRange, parse_constraints, parse_range
 from controller.features.supply.sboms.version_schemes import SCHEMES
 
 
@@ -63,14 +58,10 @@ from controller.features.supply.sboms.version_schemes import SCHEMES
         ("ebuild", ">=1.9-r1", "1.10 1.9-r2", "1.9"),
     ],
 )
-def test_ranges_follow_the_semantics_of_their_package_type(
-    scheme: str, text: str, inside: str, outside: str
-) -> None:
+def test_ranges_follow_the_semantics_of_their_package_type(scheme: str, text: str, inside: str, outside: str) -> None:
     range_ = parse_range(text, SCHEMES[scheme])
     result = {version: range_.evaluate(version) for version in f"{inside} {outside}".split()}
-    assert result == dict.fromkeys(inside.split(), InRange.YES) | dict.fromkeys(
-        outside.split(), InRange.NO
-    )
+    assert result == dict.fromkeys(inside.split(), InRange.YES) | dict.fromkeys(outside.split(), InRange.NO)
 
 
 @pytest.mark.parametrize(
@@ -97,9 +88,7 @@ def test_ranges_follow_the_semantics_of_their_package_type(
         ("deb", "1.0 - 2.0", "'- 2.0'"),
     ],
 )
-def test_untranslatable_range_is_rejected_with_the_error_position(
-    scheme: str, text: str, place: str
-) -> None:
+def test_untranslatable_range_is_rejected_with_the_error_position(scheme: str, text: str, place: str) -> None:
     with pytest.raises(InvalidRange) as caught:
         parse_range(text, SCHEMES[scheme])
     assert place in str(caught.value)
@@ -133,9 +122,7 @@ def test_constraints_follow_the_vers_specification(text: str, inside: str, outsi
         ("~1.0|2.0", "'~1.0'"),
     ],
 )
-def test_invalid_vers_constraints_are_rejected_with_the_error_position(
-    text: str, place: str
-) -> None:
+def test_invalid_vers_constraints_are_rejected_with_the_error_position(text: str, place: str) -> None:
     with pytest.raises(InvalidRange) as caught:
         parse_constraints(text, SCHEMES["deb"])
     assert place in str(caught.value)
@@ -143,13 +130,7 @@ def test_invalid_vers_constraints_are_rejected_with_the_error_position(
 
 @pytest.mark.parametrize(
     ("scheme", "version"),
-    [
-        ("npm", "1.2"),
-        ("npm", ""),
-        ("composer", "dev-master"),
-        ("apk", "1.2~abc"),
-        ("deb", "master"),
-    ],
+    [("npm", "1.2"), ("npm", ""), ("composer", "dev-master"), ("apk", "1.2~abc"), ("deb", "master")],
 )
 def test_version_that_is_invalid_for_its_scheme_is_unknown(scheme: str, version: str) -> None:
     assert parse_range("<9.0.0", SCHEMES[scheme]).evaluate(version) is InRange.UNKNOWN

@@ -29,17 +29,10 @@ from controller.features.supply.sboms.version_schemes import SCHEMES
         ("conan", "1.0-pre 1.0 1.0.1a 1.0.1t 1.9 1.10"),
     ],
 )
-def test_versions_are_ordered_as_their_package_manager_orders_them(
-    scheme: str, ascending: str
-) -> None:
+def test_versions_are_ordered_as_their_package_manager_orders_them(scheme: str, ascending: str) -> None:
     key = SCHEMES[scheme].key
     for one, other in pairwise(ascending.split()):
-        assert (one, other, key(one) < key(other), key(other) < key(one)) == (
-            one,
-            other,
-            True,
-            False,
-        )
+        assert (one, other, key(one) < key(other), key(other) < key(one)) == (one, other, True, False)
 
 
 @pytest.mark.parametrize(
