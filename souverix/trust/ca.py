@@ -52,7 +52,7 @@ from souverix.trust.identity import (
     validate_dns_name,
 )
 from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
-from souverix.trust.lineage import get_lineage, lineage_name, renewed_not_before
+from souverix.trust.lineage import get_lifetime_start, get_lineage, lineage_name, renewed_not_before
 
 #: Certificates are backdated by this much to tolerate clock skew.
 BACKDATE_MARGIN = timedelta(minutes=5)
@@ -369,7 +369,7 @@ def issue_time(certificate: x509.Certificate) -> datetime:
 
     Raises `CertificateRejected` if its lineage is malformed.
     """
-    return get_lineage(certificate).lifetime_start + BACKDATE_MARGIN
+    return get_lifetime_start(certificate) + BACKDATE_MARGIN
 
 
 def compute_renewal_time(certificate: x509.Certificate, fraction: float = RENEWAL_FRACTION) -> datetime:
@@ -380,7 +380,7 @@ def compute_renewal_time(certificate: x509.Certificate, fraction: float = RENEWA
 
 def is_from_future(certificate: x509.Certificate, now: datetime) -> bool:
     """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRejected`."""
-    return get_lineage(certificate).lifetime_start > now
+    return get_lifetime_start(certificate) > now
 
 
 def describe(certificate: x509.Certificate) -> dict[str, object]:

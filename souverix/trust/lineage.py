@@ -90,6 +90,11 @@ def _prepend(certificate: x509.Certificate, predecessors: tuple[bytes, ...]) -> 
     return (certificate.fingerprint(hashes.SHA256()), *predecessors)
 
 
+def get_lifetime_start(certificate: x509.Certificate) -> datetime:
+    """Returns `Lineage.lifetime_start` without re-encoding the certificate. Raises `CertificateRejected`."""
+    return _parse_lineage(certificate).lifetime_start
+
+
 def _parse_lineage(certificate: x509.Certificate) -> Lineage:
     not_before, not_after = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     values = [

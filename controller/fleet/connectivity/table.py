@@ -147,7 +147,9 @@ class ConnectivityTable:
 
     def apply_timing(self, timing: LinkTiming) -> None:
         """Adapts the thresholds to the heartbeat timing, and keeps the RTT smoothing period constant."""
-        self._set_profiles([timing.adapt_thresholds(profile) for profile in self._configured_profiles])
+        profiles = [timing.adapt_thresholds(profile) for profile in self._configured_profiles]
+        if profiles != self._profiles:
+            self._set_profiles(profiles)
         self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
 
     def _set_profiles(self, profiles: list[Thresholds]) -> None:
@@ -160,7 +162,7 @@ class ConnectivityTable:
 
     def count_expected_nodes(self) -> int:
         """Returns the number of nodes that are connected or may reconnect at any moment."""
-        absent = np.isin(self._columns["mode"], ABSENT_MODES)
+        absent = np.logical_or.reduce([self._columns["mode"] == int(mode) for mode in ABSENT_MODES])
         return int(np.count_nonzero(~absent | ~np.isnan(self._columns["linked_at"])))
 
     def restore(

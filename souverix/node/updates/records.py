@@ -14,8 +14,9 @@ import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, is_dataclass, replace
 from enum import StrEnum
+from functools import lru_cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, cast
 
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
@@ -490,7 +491,7 @@ def read_record(directory: Path, kind: type[T]) -> T | None:
     """Reads a target or record, or returns None if there is none. Raises ValueError if it is corrupt, or OSError."""
     file = directory / (TARGET_FILE if kind is Target else RECORD_FILE)
     try:
-        return parse_record(file.read_bytes(), kind, file)
+        return cast(T, _parse_polled_record(file.read_bytes(), kind, file))
     except FileNotFoundError:
         return None
 
@@ -498,6 +499,12 @@ def read_record(directory: Path, kind: type[T]) -> T | None:
 def encode_record(record: Target | ComponentRecord) -> bytes:
     """Encodes a target or record as JSON."""
     return json.dumps(asdict(record), indent=1).encode()
+
+
+# The agent polls its records every second, and they rarely change.
+@lru_cache(maxsize=16)
+def _parse_polled_record(content: bytes, kind: type, file: Path) -> Any:
+    return parse_record(content, kind, file)
 
 
 def parse_record(content: bytes, kind: type[T], file: Path) -> T:
