@@ -23,9 +23,9 @@ def job(name: str, image: str) -> Object:
     return resource("Job", name, "batch/v1", spec={"template": {"spec": pod}})
 
 
-def trunk_crd(group: str, *fields: str) -> Object:
+def trunk_crd(group: str, *fields: str, **constraints: object) -> Object:
     properties = {
-        "spec": {"type": "object", "properties": {field: {"type": "string"} for field in fields}},
+        "spec": {"type": "object", "properties": {field: {"type": "string"} for field in fields}, **constraints},
         "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
     }
     version = {

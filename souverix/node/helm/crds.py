@@ -2,17 +2,25 @@
 
 All releases in a cluster share a CRD, and a field that leaves its schema disappears from every object. Therefore only
 the release that created a CRD updates it, and no update or rollback removes a version, a field or an enum value.
+A field that stays must not remain required, because the server would reject the objects of a chart that lacks it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field
 
 from souverix.node.helm.objects import Object, Snapshot, dig, kind_of, managers_of, title_of
 from souverix.node.helm.ownership import owner_of
 
 CRD_KIND = "CustomResourceDefinition.apiextensions.k8s.io"
+
+# Size limits such as `maxItems` are not listed, because the server needs them to bound the cost of validation rules.
+_REMOVABLE_CONSTRAINTS = (
+    *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "pattern"),
+    *("minLength", "minItems", "minProperties", "allOf", "anyOf", "oneOf", "not", "x-kubernetes-validations"),
+)
 
 
 @dataclass
@@ -47,6 +55,8 @@ def plan_crds(crds: Iterable[Object], cluster: Snapshot, manager: str) -> CrdPla
                 continue
             else:
                 plan.warnings.append(f"{title} differs from the chart, and was kept because {obstacle}")
+                if _is_owned(live, manager) and (spec := _relax_spec(wanted, live)) != live["spec"]:
+                    plan.changes.append({**wanted, "spec": spec})
         plan.satisfied.append(wanted)
     return plan
 
@@ -79,6 +89,13 @@ def iter_api_versions(crd: Object) -> Iterator[str]:
 
 
 def _find_obstacle(wanted: Object, live: Object, manager: str) -> str:
+    if not _is_owned(live, manager):
+        return "this release does not own it"
+    lost = find_missing_feature(live, wanted)
+    return lost and f"the chart would remove {lost}"
+
+
+def _is_owned(live: Object, manager: str) -> bool:
     entries = managers_of(live)
     is_shared = any(
         entry.get("manager") != manager
@@ -86,10 +103,32 @@ def _find_obstacle(wanted: Object, live: Object, manager: str) -> str:
         and dig(entry, "fieldsV1", "f:spec", "f:versions") is not None
         for entry in entries
     )
-    if is_shared or owner_of(live) or all(entry.get("manager") != manager for entry in entries):
-        return "this release does not own it"
-    lost = find_missing_feature(live, wanted)
-    return lost and f"the chart would remove {lost}"
+    return not (is_shared or owner_of(live)) and any(entry.get("manager") == manager for entry in entries)
+
+
+def _relax_spec(wanted: Object, live: Object) -> Object:
+    """Returns the live CRD's spec with all its fields, but without the constraints that the chart does not have."""
+    spec: Object = deepcopy(live["spec"])
+    schemas = {dig(version, "name"): dig(version, "schema", "openAPIV3Schema") for version in _list_versions(wanted)}
+    for version in spec["versions"]:
+        _relax_schema(schemas.get(version["name"]), dig(version, "schema", "openAPIV3Schema"))
+    return spec
+
+
+def _relax_schema(wanted: object, live: object, list_keys: Iterable[str] = ()) -> None:
+    """Changes `live` in place. The server insists that `list_keys`, which identify a list's items, stay required."""
+    if not (isinstance(wanted, dict) and isinstance(live, dict)):
+        return
+    for keyword in _REMOVABLE_CONSTRAINTS:
+        if keyword not in wanted:
+            live.pop(keyword, None)
+    still_required = {*dig(wanted, "required", default=()), *list_keys}
+    if required := [name for name in live.pop("required", ()) if name in still_required]:
+        live["required"] = required
+    for name, child in live.get("properties", {}).items():
+        _relax_schema(dig(wanted, "properties", name), child)
+    _relax_schema(wanted.get("items"), live.get("items"), live.get("x-kubernetes-list-map-keys", ()))
+    _relax_schema(wanted.get("additionalProperties"), live.get("additionalProperties"))
 
 
 def _contains(whole: object, part: object) -> bool:

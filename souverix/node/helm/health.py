@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from souverix.node.helm.objects import Object, dig, find_condition, has_condition, kind_of, name_of, title_of
+from souverix.node.helm.objects import (
+    Object,
+    dig,
+    find_condition,
+    has_condition,
+    kind_of,
+    managers_of,
+    name_of,
+    title_of,
+)
 from souverix.node.helm.workloads import WORKLOAD_KINDS, is_on_delete, partition_of
 
 
@@ -49,6 +58,22 @@ def describe_partition(item: Object) -> str:
     return f"the partition of {title_of(item)} keeps pods at an earlier revision"
 
 
+def describe_unconfirmed_readiness(item: Object) -> str:
+    """Returns a warning if nothing shows that a true `Ready` condition is current, or an empty string.
+
+    This is not a `Problem`: a controller that has applied a change need not write the same status again.
+    """
+    generation = dig(item, "metadata", "generation", default=1)
+    if generation == 1 or not has_condition(item, "Ready") or find_problem(item):
+        return ""
+    if generation in map(_read_observed_generation, (item["status"], *item["status"]["conditions"])):
+        return ""
+    spec_time = _find_write_time(item, "f:spec")
+    if spec_time and _find_write_time(item, "f:status", "f:conditions") > spec_time:
+        return ""
+    return f"the Ready condition of {title_of(item)} may describe an earlier generation"
+
+
 def describe_unready_pod(pod: Object) -> str:
     """Returns the reason why a pod is not ready, or an empty string. Messages are omitted: they can quote secrets."""
     if has_condition(pod, "Ready") or dig(pod, "status", "phase") in ("Succeeded", "Failed"):
@@ -64,10 +89,20 @@ def describe_unready_pod(pod: Object) -> str:
 
 
 def _is_stale(item: Object, status: object) -> bool:
-    # Some controllers write the generation as a string, and zero means that they do not track it.
-    observed = str(dig(status, "observedGeneration"))
     generation: int = dig(item, "metadata", "generation", default=0)
-    return observed.isdecimal() and 0 < int(observed) < generation
+    return 0 < _read_observed_generation(status) < generation
+
+
+def _read_observed_generation(status: object) -> int:
+    """Returns zero if the controller does not track generations. Some controllers write the number as a string."""
+    observed = str(dig(status, "observedGeneration"))
+    return int(observed) if observed.isdecimal() else 0
+
+
+def _find_write_time(item: Object, *path: str) -> str:
+    """Returns when a manager of the field last wrote, or an empty string. The server's timestamps sort as strings."""
+    entries = (entry for entry in managers_of(item) if dig(entry, "fieldsV1", *path) is not None)
+    return max((str(entry.get("time", "")) for entry in entries), default="")
 
 
 def _count(item: Object, field: str) -> int:

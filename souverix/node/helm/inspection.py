@@ -11,6 +11,7 @@ from souverix.node.helm.errors import CommandFailed, Unavailable
 from souverix.node.helm.health import (
     Problem,
     describe_partition,
+    describe_unconfirmed_readiness,
     describe_unready_pod,
     find_problem,
     find_worst_problem,
@@ -28,7 +29,7 @@ class Inspection:
     problem: Problem | None
     #: The first difference that needs a repair, or empty.
     drift: str
-    #: The parts of the chart that are not in effect, although no repair is needed.
+    #: The parts of the chart that may not be in effect, although no repair is needed.
     warnings: tuple[str, ...] = ()
 
 
@@ -51,6 +52,7 @@ def inspect(release: Release, receipt: Receipt) -> Inspection:
     warnings = [
         *(receipt.missed_restarts.get(hash_template(item), "") for item in live),
         *map(describe_partition, live),
+        *map(describe_unconfirmed_readiness, live),
         *receipt.crd_warnings,
     ]
     drift = drift or _find_crd_change(receipt.crds, live) or _find_change(release, wanted, live)

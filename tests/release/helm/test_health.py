@@ -5,6 +5,7 @@ The docstrings state behaviour that was observed by running Helm 4.2.0 against K
 
 from __future__ import annotations
 
+import itertools
 import json
 
 import pytest
@@ -55,6 +56,24 @@ def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> 
     site.wait_for_health()
     site.install(site.release("2", trunk(site.group, peer="b"), crd=crd))
     site.wait_for_health("degraded", "earlier generation")
+
+
+def test_ready_condition_without_a_generation_warns_until_it_is_written_again(site: Site) -> None:
+    """`managedFields` records each client's last effective write, in whole seconds."""
+    heartbeats = itertools.count()
+
+    def report_ready() -> bool:
+        condition = {"type": "Ready", "status": "True", "message": f"heartbeat {next(heartbeats)}"}
+        patch = json.dumps({"status": {"conditions": [condition]}})
+        site.kubectl(f"patch trunks.{site.group} carrier --subresource=status --type=merge --patch", patch)
+        return site.wait_for_health().values["warning"] == "none"
+
+    crd = trunk_crd(site.group, "peer")
+    site.install(site.release("1", trunk(site.group, peer="a"), crd=crd))
+    assert report_ready()
+    site.install(site.release("2", trunk(site.group, peer="b"), crd=crd))
+    assert "Trunk carrier may describe an earlier generation" in site.wait_for_health().values["warning"]
+    wait_until(report_ready, "the warning is cleared", WITHIN_S)
 
 
 def test_key_that_a_release_drops_from_a_secret_is_removed(site: Site) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.kubernetes_objects import resource, workload
+from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
 from tests.release.helm.sites import Site
 
 
@@ -85,3 +85,15 @@ def test_rollback_hook_does_not_replace_an_object_of_another_release(site: Site)
     assert code != 0
     assert "belongs to Helm release" in output
     assert site.get("configmap shared")["data"] == {"v": "1"}
+
+
+def test_field_that_the_new_crd_requires_does_not_block_the_rollback(site: Site) -> None:
+    """The server validates the old chart's objects against the new CRD, whose fields a rollback keeps."""
+    old = site.install(site.release("1", trunk(site.group, peer="a"), crd=trunk_crd(site.group, "peer")))
+    crd = trunk_crd(site.group, "peer", "codec", required=["codec"])
+    new = site.install(site.release("2", trunk(site.group, peer="b", codec="opus"), crd=crd))
+    site.updater.do("rollback", target=old)
+    assert site.get(f"trunks.{site.group} carrier")["spec"] == {"peer": "a"}
+    assert "would remove v1.spec.codec" in site.wait_for_health().values["warning"]
+    site.install(new)
+    assert site.get(f"crd trunks.{site.group}")["spec"]["versions"] == crd["spec"]["versions"]

@@ -7,7 +7,7 @@ import pytest
 from souverix.node.helm.crds import plan_crds
 from souverix.node.helm.drift import has_drifted
 from souverix.node.helm.errors import Rejected
-from souverix.node.helm.health import find_problem
+from souverix.node.helm.health import describe_unconfirmed_readiness, find_problem
 from souverix.node.helm.objects import Object, Snapshot, with_metadata
 from souverix.node.helm.values import Masker, check_values
 from souverix.node.helm.workloads import select_stuck_pods
@@ -46,6 +46,30 @@ def test_only_the_owner_changes_a_crd_and_never_removes_a_field(managers: str, f
 def test_only_the_status_of_the_current_generation_counts(status: object, is_failure: bool | None) -> None:
     problem = find_problem(with_metadata(trunk("sip.example"), generation=2) | {"status": status})
     assert (problem.is_failure if problem else None) is is_failure
+
+
+@pytest.mark.parametrize(
+    ("status", "status_second", "warns"),
+    [({}, 4, True), ({}, 5, True), ({}, 6, False), ({"observedGeneration": 2}, 4, False)],
+)
+def test_ready_condition_warns_unless_it_is_known_to_be_current(
+    status: Object, status_second: int, warns: bool
+) -> None:
+    entries: list[Object] = [
+        {"time": "2027-01-01T00:00:05Z", "fieldsV1": {"f:spec": {}}},
+        {"time": f"2027-01-01T00:00:0{status_second}Z", "fieldsV1": {"f:status": {"f:conditions": {}}}},
+    ]
+    item = with_metadata(trunk("sip.example"), generation=2, managedFields=entries)
+    item["status"] = {"conditions": [{"type": "Ready", "status": "True"}], **status}
+    assert bool(describe_unconfirmed_readiness(item)) == warns
+
+
+def test_only_the_owner_removes_the_newer_constraints_of_a_kept_crd() -> None:
+    old = trunk_crd("sip.example", "peer", required=["peer"])
+    new = trunk_crd("sip.example", "peer", "codec", required=["peer", "codec"], minProperties=2)
+    cluster = Snapshot([with_metadata(new, managedFields=[{"manager": "ours"}])], "sbc")
+    assert plan_crds([old], cluster, "ours").changes == [trunk_crd("sip.example", "peer", "codec", required=["peer"])]
+    assert not plan_crds([old], cluster, "theirs").changes
 
 
 def test_ca_bundle_is_drift_only_if_the_chart_has_its_own() -> None:
