@@ -76,6 +76,15 @@ async def test_components_are_shown_with_their_health_and_last_update(
         assert shown in whole.out
 
 
+async def test_first_installation_is_not_shown_as_a_removal(serve: Serve, controller: ScriptedController) -> None:
+    twin = node_pb2.Node(name="nodes/n1", id="n1")
+    twin.actual_state.components.add(name="shop", is_application=True, updater="removed", updates=[{"version": "1"}])
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
+    result = await ctl("describe", "node", "n1", "--server", await serve(controller))
+    assert re.search(r"shop +\(not installed\)", result.out)
+
+
 async def test_software_shows_measurement_and_verification_status(serve: Serve, controller: ScriptedController) -> None:
     twin = node_pb2.Node(name="nodes/n1", id="n1")
     twin.supply_chain.firmware.version = "7"

@@ -142,7 +142,8 @@ ROLLOUT_STEP_COLUMNS: Columns = {
 def _build_component_columns(node: node_pb2.Node) -> Columns:
     return {
         "COMPONENT": "name",
-        "VERSION": lambda component: f"({component.updater})" if component.updater in REMOVALS else component.version,
+        # An application also reports "removed" while its first release is staged, because its data directory exists.
+        "VERSION": lambda component: "(not installed)" if component.updater in REMOVALS else component.version,
         "HEALTH": lambda component: reported_status_cell(node, enum_cell(component, "health")),
         "REASON": "health_reason",
         "LAST UPDATE": _format_last_update,
