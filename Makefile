@@ -43,7 +43,7 @@ UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-c
 INSTALL_TOOLS := @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools browser-files proto lint test test-process sim ground-truth chaos bench demo demo-tools tour pictures docs lock packages image clean help
+.PHONY: setup tools browser-files proto lint test test-process sim ground-truth chaos bench demo demo-tools tour pictures docs lock packages release image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -142,6 +142,9 @@ lock: | $(VENV) ## update requirements.lock after a change to pyproject.toml; UP
 
 packages: setup ## build the Debian packages, plus arm64 and RPM agent packages, into build/packages
 	$(BIN)/python -m tools.packages
+
+release: setup ## build the wheels and packages, with checksums and an SBOM, into build/release; publishes nothing
+	$(BIN)/python -m tools.packages --release
 
 # Use the Docker image format, because Podman's default OCI format does not support HEALTHCHECK.
 image: setup ## build the container image: make image ENGINE=podman BASE=debian:bookworm-slim

@@ -22,6 +22,7 @@ from tools import browser_files
 from tools.docs.pages import write_pages
 from tools.packages.environments import PROJECT, ROOT, Environment, environments
 from tools.packages.interpreter import Architecture, architectures, install_interpreter
+from tools.packages.release import assemble_release, build_wheel
 from tools.packages.rpm import build_rpm
 
 OUT = ROOT / "build" / "packages"
@@ -41,9 +42,13 @@ souverix ({version}) unstable; urgency=medium
 def main() -> None:
     """Builds the packages."""
     parser = argparse.ArgumentParser(prog="python -m tools.packages", description=__doc__)
-    parser.add_argument("--native", action="store_true", help="only this machine's Debian packages")
-    parser.add_argument("--agent", action="store_true", help="like --native, but only the agent")
+    scope = parser.add_mutually_exclusive_group()
+    scope.add_argument("--release", action="store_true", help="also assemble a release in build/release")
+    scope.add_argument("--native", action="store_true", help="only this machine's Debian packages")
+    scope.add_argument("--agent", action="store_true", help="like --native, but only the agent")
     options = parser.parse_args()
+    if options.release and subprocess.check_output(["git", "status", "--porcelain"], cwd=ROOT):
+        sys.exit("packages: a release is built from a commit, but `git status` shows changes")
     is_all = not (options.native or options.agent)
     (native,) = [each for each in architectures() if each.machine == platform.machine()]
     foreign = [each for each in architectures() if is_all and each != native]
@@ -80,6 +85,8 @@ def main() -> None:
         OUT.joinpath("rpm").mkdir()
         with ThreadPoolExecutor() as threads:
             list(threads.map(finish, (native, *foreign)))
+    if options.release:
+        assemble_release(OUT, ROOT / "build" / "release")
 
 
 def _check_tools(foreign: Iterable[Architecture]) -> None:
@@ -96,7 +103,7 @@ def _check_tools(foreign: Iterable[Architecture]) -> None:
 
 def _build_environments(native: Architecture, wanted: Iterable[tuple[Environment, Architecture, Path]]) -> None:
     """Builds each environment for its architecture, below its directory."""
-    wheel = _build_wheel()
+    wheel = build_wheel(ROOT, OUT)
     # This interpreter compiles the bytecode for all architectures.
     builder = OUT / "python"
     install_interpreter(native, builder, PurePosixPath(builder))
@@ -109,13 +116,6 @@ def _build_environments(native: Architecture, wanted: Iterable[tuple[Environment
             jobs.append(threads.submit(environment.install, root, architecture, wheel, python))
         for job in jobs:
             job.result()
-
-
-def _build_wheel() -> Path:
-    hatchling = [sys.executable, "-P", "-m", "hatchling"]
-    subprocess.run([*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=ROOT, check=True)
-    (wheel,) = OUT.glob("*.whl")
-    return wheel
 
 
 def _add_packaging(changelog: str) -> None:
