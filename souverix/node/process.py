@@ -173,6 +173,7 @@ def create_host_agent(
     """
     get_tls = certificate.agent_tls if certificate else lambda: None
     uplink = Uplink(settings, state.path, get_tls, plan.addresses)
+    secrets = NodeSecrets(state.path)
 
     follows_moves = bool(certificate and certificate.is_replaceable and settings.enrollment)
 
@@ -180,6 +181,14 @@ def create_host_agent(
         uplink.describe(actual)
         actual.follows_moves = follows_moves
         describe_state(actual)
+
+    def on_linked(address: str) -> None:
+        uplink.prefer(address)
+        try:
+            if secrets.is_in_tpm and not (certificate and certificate.current().tpm_keys):
+                secrets.accept_offered_key()
+        except OSError as error:
+            EventLog().error("secrets_key_unavailable", cause=error)
 
     return Agent(
         settings,
@@ -193,10 +202,10 @@ def create_host_agent(
         telemetry,
         certificate.current if certificate else None,
         DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,
-        partial(_load_encryption_key, NodeSecrets(state.path)),
+        partial(_load_encryption_key, secrets),
         on_rejected,
         restart,
-        uplink.prefer,
+        on_linked,
         plan,
         learn_addresses,
         certificate,
@@ -207,7 +216,7 @@ def create_host_agent(
 def _load_encryption_key(secrets: NodeSecrets) -> bytes | None:
     """Returns the node's public key for encrypting secrets, or None if it cannot be read or created."""
     try:
-        return secrets.load_or_create_key().public_key().public_bytes_raw()
+        return secrets.offer_key().public_key().public_bytes_raw()
     except TrustError as error:
         EventLog().error("secrets_key_unavailable", cause=error)
         return None

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
+from dataclasses import asdict
 
 import grpc
 import pytest
 
 from controller.fleet.configuration_drift import compute_configuration_hash
+from souverix.node.storage.node_secrets import KEY_FILE, WRAPPED_FILE, NodeSecrets, WrappedKeys
 from souverix.v1 import audit_pb2, conflict_pb2, drift_pb2, enrollment_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app_of, app_state
 from tests.fleet.fleet import Controller, Fleet
@@ -233,3 +236,24 @@ def test_watches_contain_no_secret_ciphertext_or_token(fleet: Fleet, zone: Contr
     with pytest.raises(grpc.RpcError) as rejection:
         root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="copy", spec=policies[0].spec))
     assert "placeholder from a watch" in str(rejection.value.details())
+
+
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_secrets_leave_the_tpm_only_if_the_file_based_certificate_is_accepted(
+    fleet: Fleet, *, is_accepted: bool
+) -> None:
+    node = fleet.add_node("edge-1")
+    node.stop()
+    (node.data_dir / KEY_FILE).unlink()
+    keys = WrappedKeys(root=str(fleet.directory / "run"), tpm_key_id="a", local_key_id="b", ciphertext="")
+    (node.data_dir / WRAPPED_FILE).write_text(json.dumps(asdict(keys)))
+    fleet.root.ctl("create policy global/sip --secret app:password=- --yes", stdin=PASSWORD)
+    if not is_accepted:
+        fleet.partition(node)
+
+    node.start()
+    fleet.advance(seconds=15)
+
+    assert NodeSecrets(node.data_dir).is_in_tpm != is_accepted
+    if is_accepted:
+        assert config_of(node) == {"password": PASSWORD}

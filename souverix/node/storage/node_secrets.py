@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from souverix.node.storage.tmpfs import tmpfs_subdirectory
 from souverix.settings.declaration import from_table
 from souverix.settings.escaping import escape_for_env_file, escape_for_shell
 from souverix.trust import secret_values
+from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
 
 if TYPE_CHECKING:
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
     from souverix.trust.keys import EncryptionKey
 
 KEY_FILE = "secrets.key"
+
+_OFFERED_KEY_FILE = f".{KEY_FILE}.offered"
+"""The future `KEY_FILE` of a TPM-backed node with a file-based certificate. `tpm_secrets` erases it if it is unused."""
 
 WRAPPED_FILE = "secrets.wrapped"
 """The file that stores `WrappedKeys`. As long as `KEY_FILE` also exists, the node behaves as if it had no TPM."""
@@ -56,8 +61,8 @@ WITHHELD = "[withheld: secrets cannot be masked until the TPM responds]\n"
 
 _DISK_INFO = b"souverix.local-files.v1"
 
-MIN_MASKED_LINE = 8
-"""Minimum length for masking a single line of a multi-line secret. Shorter lines, such as "}", are too common."""
+MIN_FRAGMENT_CHARS = 8
+"""Minimum length of a partial match, such as one line of a secret. Shorter strings, such as "}", are too common."""
 
 #: Maps each secret ID to its field path and its value, encrypted for the node.
 StoredSecrets = Mapping[str, tuple[secret_values.SecretPath, str]]
@@ -206,6 +211,14 @@ class NodeSecrets:
         """
         candidates = list(dict.fromkeys(filter(None, declared_configs)))
         fields = self._secret_fields(candidates) if config else {}
+        config = self._encrypt_fields(config, fields, candidates)
+        if not fields or config in candidates:
+            return config
+        # The application may have copied a secret to another field, such as a connection URL.
+        copies = _find_copies(_parse_json(config), self._decrypt_strings(candidates))
+        return self._encrypt_fields(config, copies or {}, candidates)
+
+    def _encrypt_fields(self, config: str, fields: secret_values.SecretFields, candidates: Iterable[str]) -> str:
         if not fields or fields.keys().isdisjoint(json.loads(config)):
             return config
         return _to_canonical_json(
@@ -213,6 +226,16 @@ class NodeSecrets:
                 _parse_json(config), fields, [*map(_parse_json, candidates)], self.keys(), (), self._ciphertexts_by_id()
             )
         )
+
+    def _decrypt_strings(self, configs: Iterable[str]) -> set[str]:
+        """Returns the non-empty strings among the configurations' secrets, as far as the node can decrypt them."""
+        strings = set()
+        for path, text in {entry for config in configs for entry in secret_values.iter_secrets(_parse_json(config))}:
+            with suppress(SecretUnreadable):
+                value = secret_values.decrypt_secrets(text, self.keys(), path, self._ciphertexts_by_id())
+                if value and isinstance(value, str):
+                    strings.add(value)
+        return strings
 
     def store(self, delivered_secrets: StoredSecrets, in_use: Callable[[], Iterable[str]]) -> None:
         """Stores secrets delivered to the node. Only the agent calls this method. Raises OSError.
@@ -313,37 +336,76 @@ class NodeSecrets:
 
     def load_or_create_key(self) -> EncryptionKey:
         """Returns the node's private secrets key, generating it if necessary. Raises TrustError on failure."""
+        return self._load_or_create(KEY_FILE)
+
+    def offer_key(self) -> EncryptionKey:
+        """Returns the key that an agent with a file-based certificate offers to its controller. Raises TrustError.
+
+        A TPM-backed node does not use the key until `accept_offered_key`, because an outdated certificate, which the
+        controller will reject, must not move the node's secrets to disk.
+        """
+        return self._load_or_create(_OFFERED_KEY_FILE) if self.is_in_tpm else self.load_or_create_key()
+
+    def accept_offered_key(self) -> None:
+        """Switches from the TPM to the key from `offer_key`, if there is one. Raises OSError."""
+        with suppress(FileNotFoundError):
+            (self.state_dir / _OFFERED_KEY_FILE).replace(self._file)
+            sync_directory(self.state_dir)
+
+    def _load_or_create(self, name: str) -> EncryptionKey:
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
         from souverix.trust.files import write_file
         from souverix.trust.keys import to_pem
 
-        if not self._file.exists():
-            write_file(self._file, to_pem(X25519PrivateKey.generate()), private=True)
-        return self._read_key()
+        if not (file := self.state_dir / name).exists():
+            write_file(file, to_pem(X25519PrivateKey.generate()), private=True)
+        return self._read_key(name)
 
-    def _read_key(self) -> EncryptionKey:
+    def _read_key(self, name: str = KEY_FILE) -> EncryptionKey:
         # Imported lazily, because the updater service rarely needs it.
         from souverix.trust.keys import read_encryption_key
 
         try:
-            return read_encryption_key(self._files.read(KEY_FILE))
+            return read_encryption_key(self._files.read(name))
         except (OSError, TrustError) as error:
             raise SecretUnreadable(
                 f"cannot read the node's secrets key: {error}; to generate a new key, move "
-                f"{self._file} aside, restart the agent and set the secrets again"
+                f"{self.state_dir / name} aside, restart the agent and set the secrets again"
             ) from error
+
+
+def _find_copies(value: Json, secrets: set[str]) -> secret_values.SecretFields | None:
+    """Returns the tree of plaintext fields that contain any of `secrets`, or None if there are none."""
+    if isinstance(value, dict):
+        subtrees = {name: _find_copies(child, secrets) for name, child in value.items()}
+        return {name: subtree for name, subtree in subtrees.items() if subtree is not None} or None
+    if secret_values.has_secrets(value):
+        return None
+    if isinstance(value, list):
+        return {} if any(_find_copies(item, secrets) is not None for item in value) else None
+    forms = (form for secret in secrets for form in _printed_forms(secret) if len(form) >= MIN_FRAGMENT_CHARS)
+    return {} if isinstance(value, str) and (value in secrets or any(form in value for form in forms)) else None
+
+
+def _base64_fragments(secret: bytes) -> Iterator[str]:
+    """Yields the base64 of a secret within a longer text, such as "user:SECRET", for each of the three alignments."""
+    for offset in range(3):
+        # A character encodes six bits. Omit the characters that share bits with the surrounding text.
+        start, end = math.ceil(offset * 8 / 6), (offset + len(secret)) * 8 // 6
+        if end - start >= MIN_FRAGMENT_CHARS:
+            yield base64.b64encode(bytes(offset) + secret)[start:end].decode()
 
 
 def _printed_forms(value: Json) -> Iterator[str]:
     """Yields the forms in which a secret may be printed: verbatim, URL-encoded, base64, escaped and line by line."""
     text = value if isinstance(value, str) else _to_canonical_json(value)
     secret_bytes = text.encode(errors="replace")
-    yield from (quote(secret_bytes, safe=""), base64.b64encode(secret_bytes).decode())
+    yield from (quote(secret_bytes, safe=""), base64.b64encode(secret_bytes).decode(), *_base64_fragments(secret_bytes))
     yield from (json.dumps(text, ensure_ascii=ascii_only)[1:-1] for ascii_only in (True, False))
     for form in (text, escape_for_env_file(text), escape_for_shell(text)):
         yield form.strip()
-        yield from (line for line in map(str.strip, form.splitlines()) if len(line) >= MIN_MASKED_LINE)
+        yield from (line for line in map(str.strip, form.splitlines()) if len(line) >= MIN_FRAGMENT_CHARS)
 
 
 def _parse_json(config: str) -> Json:

@@ -77,7 +77,10 @@ class ReceivedSecrets:
         try:
             if (tpm := self._tpm()) is None:
                 if self._credentials is not None and secrets.is_in_tpm:
-                    secrets.load_or_create_key()  # The node has switched back to a file-based key.
+                    raise SecretNotDelivered(
+                        "the secrets are protected by a TPM, but the certificate has a file-based key that no "
+                        "controller has accepted yet; if this persists, restore the TPM-backed certificate"
+                    )
                 return False
             await tpm.device.run(partial(tpm.prepare, is_needed=secrets.has_secrets))
         except (OSError, TrustError, TpmError) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from pathlib import Path
 
@@ -49,3 +50,33 @@ def test_secret_is_masked_in_common_output_encodings(tmp_path: Path) -> None:
         send(secrets, value)
     for printed in ('a"b c', r"a\"b c", "a%22b%20c", "YSJiIGM=", "first line"):
         assert secrets.mask(f"{{{printed}}}") == "{[secret]}"
+
+
+@pytest.mark.parametrize("user", ["a", "ab", "abc"])
+def test_secret_is_masked_within_a_longer_base64_text(tmp_path: Path, user: str) -> None:
+    secrets = NodeSecrets(tmp_path)
+    send(secrets, "correct horse")
+    before, after = secrets.mask(base64.b64encode(f"{user}:correct horse@".encode()).decode()).split("[secret]")
+    assert len(before) <= 6
+    assert len(after) <= 4
+
+
+@pytest.mark.parametrize("copy", ["correct horse", {"url": "db://a:correct%20horse@host"}, ["-p", "correct horse"]])
+def test_secret_copied_to_another_field_is_reported_encrypted(tmp_path: Path, copy: object) -> None:
+    secrets = NodeSecrets(tmp_path)
+    declared = send(secrets, "correct horse")
+    actual = {"password": "correct horse", "copy": copy, "user": "alice"}
+
+    reported = secrets.encrypt_config(json.dumps(actual), [declared])
+
+    assert "horse" not in reported
+    assert "alice" in reported
+    assert json.loads(secrets.decrypt_config(reported)) == actual
+    assert secrets.encrypt_config(json.dumps(actual), [declared, reported]) == reported
+
+
+def test_declared_plaintext_that_equals_a_secret_causes_no_drift(tmp_path: Path) -> None:
+    secrets = NodeSecrets(tmp_path)
+    declared = json.loads(send(secrets, "admin")) | {"user": "admin"}
+    reported = secrets.encrypt_config('{"password":"admin","user":"admin"}', [json.dumps(declared)])
+    assert json.loads(reported) == declared

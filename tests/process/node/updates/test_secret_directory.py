@@ -195,6 +195,10 @@ def test_temporary_switch_to_file_keys_loses_no_secrets(box: Box, *, boots: bool
             box.boot()
         asyncio.run(box.agent().restore())
         box.run_for(31)
+        secrets.offer_key()
+        assert secrets.is_in_tpm
+        secrets.accept_offered_key()
+        box.run_for(31)
         meanwhile = config(port=box.secret("meanwhile"))
         box.store.apply("default", json.loads(meanwhile), 1)
         assert boots or secrets.mask(SECRET) == "[secret]"
