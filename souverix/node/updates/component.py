@@ -37,7 +37,7 @@ from souverix.node.updates.comparison import (
     new_update,
     supersedes,
 )
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, ComponentSettings
 from souverix.node.updates.group import GroupMember, UpdateGroup
 from souverix.node.updates.records import (
     HEARTBEAT_FILE,
@@ -121,7 +121,7 @@ class Component:
         self._work = WorkDirectory(work, self._agent_files, secrets_directory)
         self._wall_us, self._monotonic_s = wall_us, monotonic_s
         if not self._agent_files.exists():
-            self._work.erase()
+            self._erase()
             self._agent_files.create()
         self._reserve = DiskReserve(work_dir)
         self._expire_health()  # The node may have rebooted since the last inspection.
@@ -150,6 +150,15 @@ class Component:
         if self._agent_files.file_version(RUNNING_FILE) is not None:
             self._clean_up()
 
+    def _erase(self) -> None:
+        """Erases the work directory. A wipe, unlike a lost state directory, also deletes the configuration files."""
+        if (self._agent_files.state_dir / WIPE_FILE).exists():
+            # Imported lazily to save memory.
+            from souverix.node.updates.config_files.wiping import wipe_config_files
+
+            wipe_config_files(self._settings, self._work.generations)
+        self._work.erase()
+
     def _clean_up(self) -> None:
         """Kills the processes left behind by an interrupted updater command, and records the interruption."""
         kill_orphans(self._agent_files.read(RUNNING_FILE).decode(errors="replace"))
@@ -166,7 +175,7 @@ class Component:
         """
         try:
             if not self._agent_files.exists():  # The node was wiped.
-                self._work.erase()
+                self._erase()
                 return DISK_RETRY_S
             inputs_changed = self._reload_target() | self._gate.refresh()
             if not self._restore_secrets():

@@ -26,6 +26,9 @@ PAYLOADS_DIRECTORY = "payloads"
 #: Empty marker file in the directory of a component that was added by the desired state.
 APPLICATION_FILE = "application"
 
+#: Subdirectory of a component's work directory that contains the journal of its rendered files.
+GENERATIONS_DIRECTORY = "generations"
+
 #: File in the agent's state directory that contains the wipe order.
 WIPE_FILE = "wipe.json"
 

@@ -20,7 +20,7 @@ from souverix.node.host.secure_erase import erase, replace_with_symlink
 from souverix.node.storage import tmpfs
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, GENERATIONS_DIRECTORY, PAYLOADS_DIRECTORY
 from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
 from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS
@@ -55,7 +55,7 @@ class WorkDirectory:
         self._downloads = agent_files.subdirectory(PAYLOADS_DIRECTORY)
         self.config_file = path / "config.json"
         #: Exists once the component has had templates or a manifest (`config_files`).
-        self.generations = path / "generations"
+        self.generations = path / GENERATIONS_DIRECTORY
         root = tmpfs.resolve_tmpfs_root(agent_files.state_dir, secrets_directory)
         root = Path(f"{root}-updates") if self._is_separate else root
         self._on_tmpfs = tmpfs.tmpfs_subdirectory(root, agent_files.state_dir) / f"{path.name}.component"
@@ -82,7 +82,7 @@ class WorkDirectory:
         if self._is_separate:  # Remove files left from before the standalone service was enabled.
             self._agent_files.remove(self.config_file.name)
             self._agent_files.subdirectory(UPDATER_DIRECTORY).remove(self.config_file.name)
-            self._agent_files.subdirectory("generations").remove("journal.json")
+            self._agent_files.subdirectory(GENERATIONS_DIRECTORY).remove("journal.json")
         self.secret_directory = directory
 
     def erase_secrets(self) -> None:

@@ -30,7 +30,12 @@ from souverix.node.link.signing import run_with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, WIPE_FILE, UpdaterServiceSettings
+from souverix.node.updates.declaration import (
+    COMPONENTS_DIRECTORY,
+    GENERATIONS_DIRECTORY,
+    WIPE_FILE,
+    UpdaterServiceSettings,
+)
 from souverix.node.updates.installation import purge_all
 from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
@@ -156,7 +161,7 @@ async def _wipe(settings: Settings, state_dir: Path, order: StoredWipeOrder) -> 
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
 
     async def delete_files() -> None:
-        await asyncio.to_thread(_delete_files, order, state_dir)
+        await asyncio.to_thread(_delete_files, settings, order, state_dir)
 
     async def purge_applications() -> None:
         if not settings.applications.updaters:
@@ -191,13 +196,19 @@ async def _retry_until_done(step: Callable[[], Awaitable[None]], log: EventLog) 
         await asyncio.sleep(RETRY_S)
 
 
-def _delete_files(order: StoredWipeOrder, state_dir: Path) -> None:
-    """Deletes the node's keys, then everything in the state directory except the wipe order.
+def _delete_files(settings: Settings, order: StoredWipeOrder, state_dir: Path) -> None:
+    """Deletes the components' configuration files, the node's keys, and all of its state except the wipe order.
 
     Continues after failures, and then raises the first OSError.
     """
     for marker_file in state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{RUNNING_FILE}"):
         kill_orphans(marker_file.read_text())  # A running updater could recreate deleted files.
+    if not settings.use_updater_service:  # The service deletes the files that it has written.
+        # Imported lazily to save memory.
+        from souverix.node.updates.config_files.wiping import wipe_config_files
+
+        for name, component in settings.components.items():
+            wipe_config_files(component, state_dir / COMPONENTS_DIRECTORY / name / GENERATIONS_DIRECTORY)
     state_files = [path for path in state_dir.iterdir() if path.name not in _PRESERVED_FILES]
     # The key and certificate paths may be symlinks.
     keys = [Path(name).resolve() for name in (order.key, order.certificate)]

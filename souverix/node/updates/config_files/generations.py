@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 #: Runs a shell script in a directory, with additional environment variables.
 RunScript = Callable[[Path, Path, dict[str, str]], CallResult]
 
+_JOURNAL_FILE = "journal.json"
+
 #: Placeholder for a generation whose decryption key is lost. It is stale, so the templates are rendered again.
 _LOST_GENERATION = {"id": "lost"}
 
@@ -79,7 +81,7 @@ class ConfigFiles:
     def __init__(
         self, settings: ComponentSettings, work_dir: Path, secret_directory: SecretDirectory | None = None
     ) -> None:
-        self._settings, self._work_dir, self._file = settings, work_dir, work_dir / "journal.json"
+        self._settings, self._work_dir, self._file = settings, work_dir, work_dir / _JOURNAL_FILE
         self._secret_directory = secret_directory
         self._directory = Directory(
             Path(settings.config_directory), secret_directory.rendered if secret_directory else None
@@ -329,6 +331,18 @@ class ConfigFiles:
             raise
         except SecretUnreadable:
             return _LOST_GENERATION
+
+
+def list_rendered_files(work_dir: Path) -> list[tuple[Path, str]]:
+    """Returns the directory and relative path of each rendered file. Needs no keys. Raises OSError or ValueError."""
+    file = work_dir / _JOURNAL_FILE
+    try:
+        journal = json.loads(file.read_bytes())
+        return [(Path(journal["directory"]), path) for path in journal["written"]]
+    except FileNotFoundError:
+        return []
+    except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
+        raise ValueError(f"{file} is corrupt") from None
 
 
 def _map_generations(journal: Any, transform: Callable[[Any], Any]) -> Any:
