@@ -69,3 +69,23 @@ def test_a_revocation_invalidates_new_and_already_accepted_summaries(
         assert verify(zone, name, summary).state == UNVERIFIABLE, name
     accepted = artifact_pb2.GetArtifactRequest(name="domains/zone/artifacts/accepted")
     assert zone.api.GetArtifact(accepted).artifact.verdict.state == UNVERIFIABLE
+
+
+def test_a_new_master_of_record_signs_a_revoked_controllers_summaries_again(fleet: Fleet, region: Controller) -> None:
+    builder = CryptoSigner.generate_ed25519()
+    policy = artifact_pb2.SupplyPolicy(name="domains/region/supply-policy")
+    policy.spec.signers.append(trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    region.api.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
+    verify(region, "a", enveloped(builder, provenance(DIGEST)))
+    fleet.advance(seconds=5)
+
+    fleet.root.ctl("federation revoke-controller region-control --reason=stolen")
+    fleet.root.ctl("federation transfer-authority region --reason=stolen --force --to", fleet.root.id)
+    fleet.advance(seconds=5)
+
+    request = artifact_pb2.GetArtifactRequest(name="domains/region/artifacts/a")
+    summary = fleet.root.api.GetArtifact(request).artifact.verdict.summary
+    creation = artifact_pb2.CreateArtifactRequest(
+        domain="region", artifact_id="b", spec=spec(artifact_pb2.SignedEnvelope(document=summary))
+    )
+    assert fleet.root.api.CreateArtifact(creation).artifact.verdict.state == VERIFIED

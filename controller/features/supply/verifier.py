@@ -30,6 +30,7 @@ from controller.fleet.supply.content_access import can_access_content, get_refer
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification
+from controller.fleet.twin.progress import is_revoked
 from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -176,9 +177,12 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         return previous is None or not is_same_verdict(previous, verdict) or self._has_former_signature(previous)
 
     def _has_former_signature(self, verdict: artifact_pb2.ArtifactVerdict) -> bool:
-        """Returns whether this controller signed the verdict's summary with a key that it no longer uses."""
-        is_own = verdict.verifier == self.controller_id and bool(verdict.summary)
-        return is_own and self.replica.signer.key_id.encode() not in verdict.summary
+        """Returns whether the summary was signed by a revoked controller, or with this controller's former key."""
+        if not verdict.summary:
+            return False
+        if verdict.verifier != self.controller_id:
+            return is_revoked(self.state, verdict.verifier)
+        return self.replica.signer.key_id.encode() not in verdict.summary
 
     def _write(self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict) -> None:
         current_spec = _read_artifact(proposal, domain, subject)
