@@ -17,6 +17,7 @@ from controller.features.advisories.fixes.selection import (
     VulnerabilitySelection,
 )
 from controller.features.advisories.fixes.suggestions import MAX_NAMES_PER_ITEM, FixFinder, FixSuggestion
+from controller.features.advisories.fixes.unknown_nodes import UnknownNodesFile
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.fleet.attention.rules import Severity
@@ -67,6 +68,7 @@ class VulnerabilityItems:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._selection: VulnerabilitySelection | None = None
+        self._unknown_nodes = UnknownNodesFile(replica.config.controller.data_dir)
         #: The input revisions from which the current selection and fix suggestions were computed, and the number of
         #: commits that could have affected the suggestions.
         self._selection_revision: Hashable = None
@@ -103,12 +105,15 @@ class VulnerabilityItems:
 
     async def _refresh(self) -> None:
         """Recomputes the attention items and their fix suggestions if any input has changed."""
+        if not self._replica.nodes.has_caught_up:  # A node that has not been read yet would count as deleted.
+            return
         state, revision = self._replica.state, await self._matches.revision()
         if self._selection is None or revision != self._selection_revision:
+            saved = [] if self._selection else await self._unknown_nodes.load(self._replica.nodes.columns)
             scan = await self._matches.scan_domains(state.authority.records)
             if not scan.feeds:  # The first matching pass has not finished.
                 return
-            self._selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection)
+            self._selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection, saved)
             self._selection_revision = revision
         if (inputs := (revision, self._commit_count)) == self._suggestion_revision:
             return
@@ -124,14 +129,17 @@ class VulnerabilityItems:
             )
             await asyncio.sleep(0)
         self._signal = VulnerabilitySignal(items, self._selection.may_exist)
+        await self._unknown_nodes.save(self._selection.unknown.values(), columns)
         self._suggestion_revision = None if fix_finder.has_missing_sboms else inputs
 
 
 def _build_item(affected_nodes: AffectedNodes, suggestion: FixSuggestion) -> VulnerabilityItem:
     (level, score), node_count = affected_nodes.severity, len(affected_nodes.rows)
     packages = sorted(
-        f"{installed_package.package.name} {installed_package.version} (fixed in {fixed_version})"
-        for installed_package, fixed_version in affected_nodes.packages
+        {
+            f"{installed_package.package.name} {installed_package.version} (fixed in {fixed_version})"
+            for installed_package, fixed_version in affected_nodes.packages
+        }
     )
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",

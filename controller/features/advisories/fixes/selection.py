@@ -82,9 +82,14 @@ def needs_attention(vulnerability: MatchedVulnerability) -> bool:
 
 
 class VulnerabilitySelection:
-    """The vulnerabilities in a node scan that need attention. `previous` is the result of the last pass, if any."""
+    """The vulnerabilities in a node scan that need attention.
 
-    def __init__(self, scan: VulnerabilityScan, previous: VulnerabilitySelection | None) -> None:
+    `previous` is the result of the last pass, if any. For the first pass, `saved` is `unknown` from before the restart.
+    """
+
+    def __init__(
+        self, scan: VulnerabilityScan, previous: VulnerabilitySelection | None, saved: Iterable[AffectedNodes] = ()
+    ) -> None:
         self._scan = scan
         locations = scan.uses.locations
         self._domain_codes = {
@@ -96,9 +101,9 @@ class VulnerabilitySelection:
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
         self.overflow: dict[str, OverflowSummary] = {}
         self.affected = list(self._select_most_severe())
-        #: Rows of previously affected nodes whose status is now unknown, keyed by (domain, subject).
-        self._unknown_rows: dict[tuple[str, str], IntArray] = {}
-        self.affected += self._carry_over_unknown(previous) if previous else []
+        #: The previously affected nodes whose status is now unknown, keyed by (domain, subject).
+        self.unknown: dict[tuple[str, str], AffectedNodes] = {}
+        self.affected += self._carry_over_unknown(previous._iter_unresolved() if previous else saved)
         #: The (domain, component) pairs that have been waiting for an SBOM or feed ever since startup. `_once_shown`
         #: tracks the items raised for them in the meantime.
         self._pending_since_startup: set[tuple[str, str]] = (
@@ -189,7 +194,13 @@ class VulnerabilitySelection:
                 ),
             )
 
-    def _carry_over_unknown(self, previous_selection: VulnerabilitySelection) -> list[AffectedNodes]:
+    def _iter_unresolved(self) -> Iterator[AffectedNodes]:
+        """Yields each item with both its affected nodes and its unknown nodes."""
+        for item in self.affected:
+            unknown = self.unknown.get((item.domain, item.subject))
+            yield item._replace(rows=np.append(item.rows, unknown.rows)) if unknown else item
+
+    def _carry_over_unknown(self, previous_items: Iterable[AffectedNodes]) -> list[AffectedNodes]:
         """Records the previously affected nodes whose status is now unknown.
 
         Returns the previous items that remain open only because of such nodes.
@@ -199,14 +210,18 @@ class VulnerabilitySelection:
         without_sbom = self._group_by_location([np.flatnonzero(is_sbom_missing)])
         find_undecided = functools.cache(self._find_undecided_uses)
         inconclusive = functools.cache(lambda package: self._group_by_location([self._scan.inconclusive_uses(package)]))
+        switched = functools.cache(lambda origin: self._group_by_location([self._scan.list_uses_after_switch(*origin)]))
         retained_items: dict[str, list[AffectedNodes]] = defaultdict(list)
-        for item in previous_selection.affected:
+        for item in previous_items:
             if (vulnerability := matches.vulnerabilities.get(item.vulnerability)) is None:
                 continue  # The advisories were withdrawn or corrected.
             location, key = (item.domain, item.component), (item.domain, item.subject)
             unknown_uses = [*without_sbom.get(location, ()), *find_undecided(vulnerability.id).get(location, ())]
             for package in {was_affected.package for was_affected, _ in item.packages}:
                 unknown_uses += inconclusive(package).get(location, ())
+            builds = (identify_build(was_affected) for was_affected, _ in item.packages)
+            for origin in {(build.key.ecosystem, build.release) for build in builds if build and build.release}:
+                unknown_uses += switched(origin).get(location, ())
             rows = [
                 uses.rows[use_indices]
                 for use_indices in unknown_uses
@@ -214,13 +229,10 @@ class VulnerabilitySelection:
             ]
             if not rows:
                 continue
-            was_affected = np.append(item.rows, previous_selection._unknown_rows.get(key, item.rows))
-            if len(remaining_rows := np.intersect1d(was_affected, np.concatenate(rows))):
-                self._unknown_rows[key] = remaining_rows
+            if len(remaining_rows := np.intersect1d(item.rows, np.concatenate(rows))):
+                self.unknown[key] = item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
                 if not self._is_present(*key):
-                    retained_items[item.domain].append(
-                        item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
-                    )
+                    retained_items[item.domain].append(self.unknown[key])
         return [retained_item for items in retained_items.values() for retained_item in items[:MAX_ITEMS]]
 
     def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:

@@ -109,6 +109,22 @@ def incomplete_sboms(matches: Matches, type_: str) -> _DocumentMask:
     return _sboms_without_coverage(matches, DISTRIBUTION_TYPES if type_ in DISTRIBUTION_TYPES else {type_})
 
 
+def mask_switched_sboms(
+    matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed], ecosystem: str, release: str
+) -> _DocumentMask:
+    """Returns a mask of the SBOMs that have OS packages, but none from this release or from one that a feed covers."""
+    is_uncovered, is_comparable = np.zeros(matches.documents, np.bool_), np.zeros(matches.documents, np.bool_)
+    for origin, documents in matches.origins.items():
+        name = origin.ecosystem
+        if not name or (name in ECOSYSTEMS and not ECOSYSTEMS[name].distribution):
+            continue
+        if (name, origin.release) != (ecosystem, release) and (_feed_gap(origin, feeds) or _release_gap(origin, feeds)):
+            is_uncovered |= documents
+        else:
+            is_comparable |= documents
+    return is_uncovered & ~is_comparable
+
+
 def _feed_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed]) -> Gap | None:
     """Returns a coverage gap if the package's ecosystem has no complete advisory feed."""
     name = origin.ecosystem

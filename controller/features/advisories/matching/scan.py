@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -23,6 +23,7 @@ from controller.features.advisories.matching.gaps import (
     incomplete_sboms,
     iter_build_gaps,
     iter_vulnerability_gaps,
+    mask_switched_sboms,
 )
 from controller.features.advisories.matching.lookup import AdvisoryLookup, look_up
 from controller.features.advisories.matching.matches import MatchedVulnerability, Matches, rate_vulnerability
@@ -181,7 +182,7 @@ class VulnerabilityScan:
             for key, group_codes in groups.items():
                 group_uses = uses if len(groups) == 1 else uses[np.isin(codes, group_codes)]
                 findings.append(VulnerabilityFinding(*key[:3], package, verdict, suppressions[key], group_uses))
-        return findings
+        return _merge_architectures(findings)
 
     def matches_any_statement(self, statements: Suppressions, domain: str) -> bool:
         """Returns whether any VEX statement in effect in `domain` applies to a finding in this scan."""
@@ -247,6 +248,11 @@ class VulnerabilityScan:
         if not len(uses):
             return uses
         return uses[~np.isin(uses, self._uses_with(self._by_package[package]))]
+
+    def list_uses_after_switch(self, ecosystem: str, release: str) -> IntArray:
+        """Returns the (node, SBOM) pairs that run an uncovered OS release instead of this one, as indices."""
+        uses = self._matched_uses
+        return uses[mask_switched_sboms(self.matches, self.feeds, ecosystem, release)[self.uses.documents[uses]]]
 
     def uncovered_uses(self, packages: Iterable[PackageKey]) -> IntArray:
         """Returns the (node, SBOM) pairs with a build of any of `packages` that no feed covers, as indices."""
@@ -391,3 +397,15 @@ class VulnerabilityScan:
         for uses in selections if self.uses.nodes else ():
             has_any[self.uses.rows[uses]] = True
         return int(np.count_nonzero(has_any))
+
+
+def _merge_architectures(findings: Iterable[VulnerabilityFinding]) -> list[VulnerabilityFinding]:
+    """Merges the findings that differ only in their package's architecture, which matters only for suppressions."""
+    merged: dict[object, VulnerabilityFinding] = {}
+    for finding in findings:
+        package = finding.package._replace(architecture="")
+        source = finding.suppression.source if finding.suppression else ""
+        key = (finding.component, finding.artifact, finding.version, package, finding.verdict, source)
+        other = merged.get(key)
+        merged[key] = replace(finding, package=package, uses=np.union1d(other.uses, finding.uses)) if other else finding
+    return list(merged.values())

@@ -40,6 +40,8 @@ class Product(NamedTuple):
     packages: tuple[tuple[Package, str], ...] = ()
     #: The image repository, such as "registry.example/team/gateway". Empty if not declared.
     repository: str = ""
+    #: The architecture of the release's platform. Empty if unknown.
+    architecture: str = ""
 
 
 HOST: Final = Product()
@@ -78,6 +80,7 @@ class ProductIdentity(NamedTuple):
         if self.digest:
             return self.digest in product.digests
         result = any_of(self._matches_purl(*package_version) for package_version in product.packages)
+        result = all_of((result, self._matches_architecture(product.architecture)))
         if not self.repository:
             return result
         is_same_repository = self.repository == product.repository if product.repository else None
@@ -95,7 +98,7 @@ class ProductIdentity(NamedTuple):
         if purl.is_source:
             package = package._replace(name=component.source or package.name)
             version = component.source_version or version
-        result = self._matches_purl(package, version)
+        result = all_of((self._matches_purl(package, version), self._matches_architecture(component.architecture)))
         if result is False:
             return False
         # The SBOM index stores no hashes, repositories or module streams, so matching these requires a version.
@@ -103,6 +106,11 @@ class ProductIdentity(NamedTuple):
         if is_ambiguous or (purl.distro and not purl.distro_release):
             return None
         return all_of((result, matches_release(component.distro_release, purl.distro_release)))
+
+    def _matches_architecture(self, architecture: str) -> bool | None:
+        if self.purl is None or not self.purl.architecture:
+            return True
+        return self.purl.architecture == architecture if architecture else None
 
     def _matches_purl(self, package: Package, version: str) -> bool | None:
         if self.purl is None or self.purl.package != package:
@@ -138,11 +146,13 @@ def parse_identity(text: str, sha256: str = "") -> ProductIdentity:
 def release_product(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") -> Product:
     """Returns the VEX product for a release, including the digests of the platform that matches `measured_digest`."""
     digests = {spec.digest}
+    declared_identity = parse_identity(spec.purl)
+    architecture = declared_identity.purl.architecture if declared_identity.purl else ""
     for content in spec.platforms:
         if len(spec.platforms) == 1 or installed_digest(content) == measured_digest:
             digests |= {content.digest, installed_digest(content)}
+            architecture = content.platform.architecture
     packages = [(Package("generic", "", spec.component), spec.version)]
-    declared_identity = parse_identity(spec.purl)
     repository = declared_identity.repository
     if declared_identity.purl is not None:
         version = "" if declared_identity.digest else declared_identity.purl.version
@@ -152,7 +162,7 @@ def release_product(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") 
         name = (image.partition(":")[0] or spec.component).lower()
         packages.append((Package("oci", "", name), spec.version))
         repository = _normalize_repository(path and f"{path}/{name}", name)
-    return Product(spec.component, spec.version, frozenset(digests), tuple(packages), repository)
+    return Product(spec.component, spec.version, frozenset(digests), tuple(packages), repository, architecture)
 
 
 def all_of(results: Iterable[bool | None]) -> bool | None:

@@ -21,3 +21,5 @@ class SbomComponent(NamedTuple):
     is_inactive: bool = False
     #: For a running kernel, the source version of a newer installed kernel. Otherwise empty.
     pending_version: str = ""
+    #: See `Purl.architecture`.
+    architecture: str = ""

@@ -23,6 +23,7 @@ from controller.features.supply.sboms.version_ranges import (
     parse_range,
 )
 from controller.features.supply.sboms.version_schemes import SCHEMES
+from souverix.payloads.platforms import oci_architecture
 
 #: Maximum length of a package URL.
 MAX_PURL_BYTES: Final = 1024
@@ -43,6 +44,8 @@ _CASELESS_NAMESPACES: Final = _CASELESS_NAMES | {"rpm"}
 
 #: Linux distribution package types. The namespace is the distribution, and the version may have an epoch.
 DISTRIBUTION_TYPES: Final = frozenset({"alpm", "apk", "deb", "rpm"})
+
+_NON_ARCHITECTURES: Final = frozenset({"all", "any", "noarch", "source", "src"})
 
 #: Types that require a namespace, and their term for it.
 _NAMESPACED: Final = {"maven": "group", "composer": "vendor"}
@@ -81,6 +84,8 @@ class Purl(NamedTuple):
     alternatives: tuple[Package, ...] = ()
     #: The raw `distro` qualifier of an OS package.
     distro: str = ""
+    #: The `arch` qualifier, such as "amd64" for "x86_64". Empty if it is absent or names no specific architecture.
+    architecture: str = ""
 
     @property
     def distro_release(self) -> str:
@@ -122,10 +127,12 @@ def read_purl(text: str) -> Purl | None:
         version = with_epoch(version, qualifiers.get("epoch", ""))
         candidates.append(Package(kind, "", name))
     is_source = kind in DISTRIBUTION_TYPES and qualifiers.get("arch", "") in ("source", "src")
+    architecture = qualifiers.get("arch", "").lower()
+    architecture = "" if architecture in _NON_ARCHITECTURES else oci_architecture(architecture)
     package = Package(kind, namespace, name)
     candidates += [unidentified_package(namespace, name), unidentified_package("", name)]
     alternatives = tuple(dict.fromkeys(other for other in candidates if other != package))
-    return Purl(package, version, is_source, qualifiers.get("upstream", ""), alternatives, distro)
+    return Purl(package, version, is_source, qualifiers.get("upstream", ""), alternatives, distro, architecture)
 
 
 def pypi_name(name: str) -> str:

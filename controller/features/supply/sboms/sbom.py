@@ -178,10 +178,12 @@ def _parse_component(item: Mapping[str, Any], system: tuple[str, str]) -> SbomCo
         package = unidentified_package(item.get("group", ""), item.get("name", ""))
         component = SbomComponent(package, item.get("version", ""))
     else:
-        component = SbomComponent(purl.package, purl.version or item.get("version", ""))
+        component = SbomComponent(purl.package, purl.version or item.get("version", ""), architecture=purl.architecture)
         if purl.package.type in DISTRIBUTION_TYPES:
             source = _parse_source(item, purl, component.version)
-            component = SbomComponent(*component[:2], *source, _distro_release(purl, *system))
+            component = SbomComponent(
+                *component[:2], *source, _distro_release(purl, *system), architecture=purl.architecture
+            )
     if not component.package.name or not _is_within_name_limit(*component.package, component.source):
         return None
     return (

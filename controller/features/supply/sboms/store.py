@@ -38,7 +38,7 @@ from controller.features.supply.sboms.version_ranges import InRange
 BoolMask = npt.NDArray[np.bool_]
 
 #: A file with a different schema version is discarded and rebuilt.
-SCHEMA_VERSION: Final = 8
+SCHEMA_VERSION: Final = 9
 
 #: The number of documents per segment. A segment's bitmap is 1 KiB.
 SEGMENT_SIZE: Final = 8192
@@ -64,8 +64,8 @@ CREATE INDEX package_name ON package (name COLLATE NOCASE);
 CREATE TABLE component (
     id INTEGER PRIMARY KEY, package INTEGER NOT NULL, version TEXT NOT NULL,
     source INTEGER NOT NULL, source_version TEXT NOT NULL, distro_release TEXT NOT NULL,
-    is_inactive INTEGER NOT NULL, pending_version TEXT NOT NULL,
-    UNIQUE (package, version, source, source_version, distro_release, is_inactive, pending_version));
+    is_inactive INTEGER NOT NULL, pending_version TEXT NOT NULL, architecture TEXT NOT NULL,
+    UNIQUE (package, version, source, source_version, distro_release, is_inactive, pending_version, architecture));
 CREATE INDEX component_source ON component (source);
 CREATE TABLE document (
     id INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE, reason TEXT NOT NULL,
@@ -153,7 +153,7 @@ class SbomStore:
         self._lock = threading.RLock()
         self._db = self._open()
         self._package_ids: dict[Package, int] = {}
-        self._component_ids: dict[tuple[int, str, int, str, str, bool, str], int] = {}
+        self._component_ids: dict[tuple[int, str, int, str, str, bool, str, str], int] = {}
 
     def close(self) -> None:
         """Closes the file."""
@@ -280,7 +280,7 @@ class SbomStore:
             document_count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             rows = self._db.execute(
                 "SELECT component.id, own.type, own.namespace, own.name, version, ifnull(origin.name, ''),"
-                " source_version, distro_release, is_inactive, pending_version"
+                " source_version, distro_release, is_inactive, pending_version, architecture"
                 " FROM component JOIN package AS own ON own.id = package"
                 " LEFT JOIN package AS origin ON origin.id = source WHERE component.id > ?",
                 (last_id,),
@@ -414,13 +414,15 @@ class SbomStore:
             component.distro_release,
             component.is_inactive,
             component.pending_version,
+            component.architecture,
         )
         id_ = self._component_ids.get(key)
         if id_ is None:
             id_ = self._component_ids[key] = self._get_or_insert(
-                "component (package, version, source, source_version, distro_release, is_inactive, pending_version)",
+                "component (package, version, source, source_version, distro_release, is_inactive, pending_version,"
+                " architecture)",
                 "package = ? AND version = ? AND source = ? AND source_version = ? AND distro_release = ?"
-                " AND is_inactive = ? AND pending_version = ?",
+                " AND is_inactive = ? AND pending_version = ? AND architecture = ?",
                 key,
             )
         return id_

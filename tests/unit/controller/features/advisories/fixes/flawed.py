@@ -63,9 +63,9 @@ async def runs(root: Controller, node: str, version: str, domain: str = "global"
     await root.submit(lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}"))
 
 
-async def exempt(root: Controller, number: int, domain: str = "global") -> Any:
+async def exempt(root: Controller, number: int, domain: str = "global", purl: str = "") -> Any:
     end = timestamp(wall_clock_ms() + 86_400_000)
-    spec = vex_pb2.ExemptionSpec(vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end)
+    spec = vex_pb2.ExemptionSpec(vulnerability=f"CVE-2026-{number}", reason="unused", expire_time=end, purl=purl)
     return await root.stub.CreateExemption(
         vex_pb2.CreateExemptionRequest(domain=domain, exemption_id=f"e{number}", spec=spec)
     )

@@ -282,6 +282,44 @@ async def test_item_is_resolved_by_an_exemption_but_not_by_a_release_with_unknow
     assert ended(root, announced) == 2
 
 
+async def test_item_with_unknown_exposure_survives_a_restart_until_it_is_fixed(root: Controller) -> None:
+    await release(root, "1", "3")
+    await release(root, "2", sbom=None)
+    await runs(root, "n1", "1")
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await items(root, 1)
+    await runs(root, "n1", "2")
+    (before,) = await items(root, 1, "the currently installed version")
+    await root.clock.advance(seconds=1)
+
+    await root.stop()
+    await root.start()
+
+    (after,) = await items(root, 1)
+    assert (after.id, after.cause) == (before.id, before.cause)
+    await runs(root, "n1", "3")
+    await items(root, 0)
+
+
+async def test_switch_to_a_distribution_without_a_feed_does_not_resolve_an_item(root: Controller) -> None:
+    await report(root, "host", complete("pkg:deb/debian/lib@1?distro=debian-12&upstream=lib"))
+    await publish(root, record("CVE-2026-1001", affected("Debian:12", "lib", "introduced=0 fixed=2")))
+    await items(root, 1)
+    await report(root, "host", complete("pkg:rpm/fedora/lib@1?distro=fedora-40"), 2)
+    await items(root, 1, "the currently installed version")
+    await report(root, "host", complete("pkg:deb/debian/lib@2?distro=debian-12&upstream=lib", "pkg:npm/a@1.0.0"), 3)
+    await items(root, 0)
+
+
+async def test_suppression_for_one_architecture_leaves_the_others_affected(root: Controller) -> None:
+    for name in ("amd64", "arm64", "s390x"):
+        await report(root, name, complete(f"pkg:deb/debian/lib@1?distro=debian-12&upstream=lib&arch={name}"))
+    await publish(root, record("CVE-2026-1001", affected("Debian:12", "lib", "introduced=0 fixed=2")))
+    await items(root, 1, "; lib 1 (fixed in 2) on 3 nodes")
+    await exempt(root, 1001, purl="pkg:deb/debian/lib?arch=arm64")
+    await items(root, 1, "; lib 1 (fixed in 2) on 2 nodes")
+
+
 async def test_losing_the_feeds_does_not_resolve_items(root: Controller) -> None:
     await report(root, "host", complete("pkg:pypi/lib@1", "pkg:npm/left@1.0.0"))
     await publish(root, flaw(1001, "introduced=0 fixed=2"))

@@ -71,6 +71,8 @@ def suppresses(
         (DEB, "pkg:deb/ubuntu/cedar@3.1-1?arch=source", "pkg:deb/ubuntu/cedar"),
         (DEB, "pkg:deb/ubuntu/libcedar2?distro=esm-apps/jammy", "pkg:deb/ubuntu/libcedar2?distro=noble"),
         (DEB, "pkg:deb/ubuntu/libcedar2", "pkg:deb/ubuntu/libcedar2?distro=unheard"),
+        (RPM._replace(architecture="amd64"), f"{RPM.package.purl()}?arch=x86_64", f"{RPM.package.purl()}?arch=s390x"),
+        (RPM, "pkg:rpm/redhat/elm-libs?arch=noarch", "pkg:rpm/redhat/elm-libs?arch=x86_64"),
         (RPM, "pkg:rpm/redhat/elm-libs@3.0.7-27.el9?epoch=1", "pkg:rpm/redhat/elm-libs?rpmmod=elm:4"),
     ],
 )  # fmt: skip
@@ -85,6 +87,13 @@ def test_statement_about_one_platform_does_not_affect_another() -> None:
     platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
     spec, document = gateway(platforms=platforms), openvex(OTHER_DIGEST)
     assert [each for each in ("arm", "amd", "") if suppresses(document, product=release_product(spec, each))] == ["arm"]
+
+
+def test_statement_about_an_image_architecture_does_not_affect_another() -> None:
+    names = ("arm64", "amd64")
+    spec = gateway(platforms=[{"platform": {"architecture": name}, "image_id": name} for name in names])
+    document = openvex("pkg:oci/gateway?arch=arm64")
+    assert [name for name in names if suppresses(document, product=release_product(spec, name))] == ["arm64"]
 
 
 def test_aliases_match_unless_the_statement_is_about_another_cve() -> None:

@@ -68,7 +68,7 @@ def test_package_is_its_own_source_if_others_of_its_type_declare_one() -> None:
 
 def test_listed_source_packages_do_not_make_binary_packages_their_own_source() -> None:
     found = contents(item("pkg:deb/debian/openssl@3?arch=source"), item("pkg:deb/debian/libssl3@3?arch=amd64"))
-    assert SbomComponent(LIBSSL, "3") in found.components
+    assert SbomComponent(LIBSSL, "3", architecture="amd64") in found.components
     assert found.without_sources == frozenset()
 
 
