@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
-from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, MAX_INTERVAL_S, OVERDUE_INTERVALS, grace_s
+from controller.fleet.connectivity.schedule import (
+    DEFAULT_FREQUENCY_S,
+    DEFAULT_MANUAL_FREQUENCY_S,
+    MAX_INTERVAL_S,
+    OVERDUE_INTERVALS,
+    grace_s,
+)
 from controller.replica.replica import Replica
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import authority_pb2
@@ -34,14 +39,14 @@ class EffectiveSyncStrategy:
 
     @property
     def planned_absence_s(self) -> float:
-        """How long the controller can go without contacting its parent before it is overdue, in seconds."""
+        """How long the controller can go without a sync before autonomy restrictions apply, in seconds."""
         match self.mode:
             case authority_pb2.SYNC_MODE_PERIODIC:
                 return self.frequency_s + grace_s(self.frequency_s)
             case authority_pb2.SYNC_MODE_OPPORTUNISTIC:
                 return OVERDUE_INTERVALS * self.frequency_s
             case authority_pb2.SYNC_MODE_MANUAL:
-                return OVERDUE_INTERVALS * self.configured_frequency_s or math.inf
+                return OVERDUE_INTERVALS * (self.configured_frequency_s or DEFAULT_MANUAL_FREQUENCY_S)
         return 0.0
 
     @property

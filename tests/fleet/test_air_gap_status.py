@@ -313,3 +313,18 @@ def test_a_deadline_after_the_last_bundle_raises_no_alert(fleet: Fleet, island: 
     assert not fleet.root.attention("MAINTENANCE_OVERDUE")
     fleet.root.ctl("set authority island --sync manual --sync-frequency 1h")
     assert fleet.root.attention("MAINTENANCE_OVERDUE")
+
+
+def test_autonomy_is_restricted_after_two_weeks_without_a_sync_frequency(fleet: Fleet) -> None:
+    site = fleet.add_air_gapped_controller("site")
+    fleet.root.ctl("set authority site --autonomy isolated")
+    fleet.root.send_bundle(site)
+
+    for days, is_restricted in ((13, False), (2, True)):
+        site.stop()
+        fleet.clock.block(seconds=days * DAY_S)
+        site.start()
+        fleet.advance(seconds=5)
+        site.issue_admin_certificate()
+        output = site.ctl(f"create policy site/after-{days} --config app:port=1 --yes", code=4 if is_restricted else 0)
+        assert ("AUTONOMY_INSUFFICIENT" in output.err) == is_restricted
