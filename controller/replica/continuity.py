@@ -95,12 +95,15 @@ async def open_log_and_check_continuity(
             f"local store {data_dir / local_stores[0]} still exists. Run `souverix-controller move-log` to "
             f"migrate it. To discard the log instead, start with --abandon-log {witness.log_id}"
         )
-    if (
-        witness is not None
-        and config.parent is None
-        and config.log.abandon != witness.log_id
-        and await is_log_lost(witness, log)
-    ):
+    if witness is not None and config.parent is None and await is_log_lost(witness, log):
+        _check_root_may_abandon(witness, config)
+    head = await log.open(os.urandom(16))
+    return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
+
+
+def _check_root_may_abandon(witness: Witness, config: ControllerConfig) -> None:
+    """Raises `LogLost` unless the operator has abandoned the lost log, and can still sign in without it."""
+    if config.log.abandon != witness.log_id:
         raise LogLost(
             f"log {witness.log_id} with {witness.head.next_offset} commits is missing from the "
             "configured store, and there is no parent controller to recover it from. Correct [log] "
@@ -108,8 +111,11 @@ async def open_log_and_check_continuity(
             "restore`. To discard the log, including its nodes, roles and revocations, start with "
             f"--abandon-log {witness.log_id} or set log.abandon to that ID"
         )
-    head = await log.open(os.urandom(16))
-    return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
+    if config.access_enforced and not config.access.admins:
+        raise LogLost(
+            f"cannot abandon log {witness.log_id}: its role bindings would be discarded, leaving no administrator. "
+            'Set access.admins in the configuration first, for example to ["user:alice"]'
+        )
 
 
 class ContinuityGuard:

@@ -123,6 +123,8 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     log = federation.data_dir(ROOT) / "log.sqlite"
     first = log.rename(tmp_path / "first.sqlite")
     first_id = refusal(federation)
+    federation.configure(ROOT, "access.admins = []")
+    assert "leaving no administrator" in controller(federation, "run", "--abandon-log", first_id).stderr
     abandon(federation, first_id)
     after_abandoning = incarnation(federation)
     assert after_abandoning > "1"
