@@ -167,6 +167,16 @@ def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(helm: Path, cluster
     assert b"cannot be added to an existing release" in added.stderr
 
 
+@pytest.mark.parametrize(("old", "new"), [("sqlite", "etcd"), ("etcd", "sqlite")])
+def test_an_upgrade_cannot_change_the_log_kind(helm: Path, cluster: tuple[str, ...], old: str, new: str) -> None:
+    release = (f"on-{old}", str(CHART), f"--values={EXAMPLES['region']}", "--set=controller.replicas=1", *cluster)
+    set_kind = "--set=controller.settings.log.kind="
+    call(helm, "install", *release, set_kind + old)
+    call(helm, "upgrade", *release, set_kind + old)
+    changed = subprocess.run([helm, "upgrade", *release, set_kind + new], capture_output=True)
+    assert b"log.kind cannot be changed" in changed.stderr
+
+
 def secrets_in(manifest: str) -> list[str]:
     return [
         json.dumps(each["data"], sort_keys=True) for each in yaml.safe_load_all(manifest) if each["kind"] == "Secret"

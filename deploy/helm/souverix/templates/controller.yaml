@@ -8,6 +8,15 @@
 {{- if and $isSqlite (gt (int $component.replicas) 1) }}
 {{- fail "controller.replicas must be 1 with settings.log.kind sqlite: multiple replicas require etcd" }}
 {{- end }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $wasSqlite := true }}
+{{- range .spec.template.spec.volumes }}
+{{- if eq .name "etcd" }}{{ $wasSqlite = false }}{{ end }}
+{{- end }}
+{{- if ne $isSqlite $wasSqlite }}
+{{- fail "controller.settings.log.kind cannot be changed in an existing release: the new event log would be empty" }}
+{{- end }}
+{{- end }}
 {{- /* Always mount an existing shared volume, because it stores part of the event log. */}}
 {{- $hasShared := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "%s-shared" $name) }}
 {{- $isShared := or $component.sharedStorage.size $hasShared }}
