@@ -46,7 +46,7 @@ def test_edges_between_and_within_zones_during_a_partition(fleet: Fleet) -> None
     assert "domains/east/relationships/local" in root.ctl("get relationships --subtree -o name").out
 
 
-def test_the_cli_draws_the_graph_and_finds_impact_and_paths(fleet: Fleet) -> None:
+def test_the_cli_draws_the_graph_and_finds_impact(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge-1", zone)
     fleet.add_node("edge-2", zone)
@@ -65,7 +65,6 @@ def test_the_cli_draws_the_graph_and_finds_impact_and_paths(fleet: Fleet) -> Non
     impact = root.ctl("get impact edge-1 --type media").out
     assert "nodes/edge-2" in impact
     assert "yes" in impact
-    assert "nodes/edge-2 → nodes/edge-1" in root.ctl("get paths edge-2 edge-1").out
 
     root.ctl("delete relationship zone/trunk --reason rewired")
     fleet.advance(seconds=1)

@@ -16,7 +16,6 @@ VIEWS = {
     "authority": "subtreeNodeCount",
     "attention": "north-1",
     "graph": "north-1",
-    "availability": "outages",
     "events": "north-1",
 }
 
@@ -45,7 +44,7 @@ def test_every_view_filters_by_domain_tag_policy_and_time(fleet: Fleet) -> None:
         assert not includes_node(view, domain="south")
         assert not includes_node(view, tag="other")
         assert not includes_node(view, policy="other")
-        if view in ("availability", "events"):
+        if view == "events":
             assert not includes_node(view, until="1h")
         else:
             assert not includes_node(view, since="2999-01-01")

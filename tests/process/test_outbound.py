@@ -1,22 +1,19 @@
-"""Exports from a real controller: webhooks and audit entries across a failover, and node availability reports."""
+"""Exports from a real controller: webhooks and audit entries across a failover."""
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from souverix.v1 import lifecycle_pb2, node_pb2
-from tests.process.ctl import Ctl
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.waiting import DEADLINE_S, eventually, wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 DOMAIN = "global"
 QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE
@@ -88,30 +85,3 @@ def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(running: Ru
     running.siem.come_back()
     wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
     wait_until(lambda: {"nodes/n2", "nodes/n3"} <= running.audited(), "entries of the outage")
-
-
-@pytest.mark.usefixtures("same_day")
-def test_node_availability_is_written_to_a_file(running: Running, tmp_path: Path) -> None:
-    federation = running.federation
-    ctl = Ctl.at(federation, DOMAIN)
-    path, month = tmp_path / "month.csv", f"{datetime.now(UTC):%Y-%m}"
-
-    def reported() -> dict[str, str]:
-        path.unlink(missing_ok=True)
-        ctl("get", "availability", "--month", month, "--out", str(path))
-        with path.open(newline="") as file:
-            return next(csv.DictReader(file), {})
-
-    agent = federation.start_agent(DOMAIN, "n1")
-    wait_until(lambda: float(reported().get("up_s", 0)), "the node's uptime")
-    agent.stop()
-
-    @eventually
-    def _() -> None:
-        row = reported()
-        assert float(row["down_s"]) > 0
-        assert (row["month"], row["domain"], row["node"]) == (month, DOMAIN, "n1")
-        assert (row["outages"], row["complete"]) == ("1", "yes")
-
-    assert DOMAIN in ctl("get", "availability", "--month", month).out
-    assert "already exists" in ctl("get", "availability", "--out", str(path), code=2).err

@@ -195,10 +195,6 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns the vertices that would be affected if a vertex failed."""
         return self._create_reader(self._replica.authorizer.build_visibility_predicate(caller)).get_impact(request)
 
-    async def find_paths(self, request: graph_pb2.FindPathsRequest, caller: Caller) -> graph_pb2.FindPathsResponse:
-        """Returns paths between two vertices."""
-        return self._create_reader(self._replica.authorizer.build_visibility_predicate(caller)).find_paths(request)
-
     async def _apply_node_filter(
         self, request: Any, domains: Iterable[str], can_view: DomainVisibility
     ) -> NodeSelection | None:

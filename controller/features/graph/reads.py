@@ -15,7 +15,6 @@ from controller.features.graph.traversal import (
     Neighborhood,
     find_affected,
     find_neighborhood,
-    paths_between,
 )
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
@@ -46,14 +45,9 @@ from souverix.v1 import graph_pb2, node_pb2
 #: Maximum search depth in edges. Exceeds the depth of any domain tree.
 MAX_DEPTH = 32
 DEFAULT_DEPTH = 2
-DEFAULT_PATH_DEPTH = 8
 
-MAX_PATHS = 16
-DEFAULT_PATHS = 3
-
-#: Edge types whose loss can affect a vertex, and the edge types that paths use by default.
+#: Edge types whose loss can affect a vertex.
 DEPENDENCY_TYPES = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL)
-DEFAULT_PATH_TYPES = (*DEPENDENCY_TYPES, EdgeType.BYPASS)
 
 
 class GraphSnapshot(NamedTuple):
@@ -183,25 +177,6 @@ class GraphReader:
         if end < len(impacts):
             reply.next_page_token = page.token(str(end))
         self._fill_as_of_time(reply, [request.vertex, *(dependent.vertex for _, dependent in page_impacts)])
-        return reply
-
-    def find_paths(self, request: Any) -> graph_pb2.FindPathsResponse:
-        """Implements `GraphService.FindPaths`."""
-        start, end = getattr(request, "from"), request.to
-        self._require_vertex(start, "from")
-        self._require_vertex(end, "to")
-        depth = _parse_limit(request.depth, DEFAULT_PATH_DEPTH, MAX_DEPTH, "depth")
-        limit = _parse_limit(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
-        types = _parse_edge_types(request.edge_types, DEFAULT_PATH_TYPES)
-        direction = _parse_direction(request.direction)
-        found_paths, hit_limit = paths_between(
-            start, end, lambda vertex: self.topology.edges(vertex, types, direction), depth, limit
-        )
-        reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self.topology.truncated)
-        for edges in found_paths:
-            path = reply.paths.add()
-            for edge in edges:
-                self._fill_edge(path.edges.add(), edge)
         return reply
 
     def _find_affected(

@@ -1,4 +1,4 @@
-"""Breadth-first graph searches: neighborhoods, paths and failure impact.
+"""Breadth-first graph searches: neighborhoods and failure impact.
 
 Results are sorted by distance and then by name, so that all controllers return the same result.
 
@@ -9,7 +9,6 @@ failure of x affects both a and b. Vertex a is lost, while b has one remaining e
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
@@ -84,41 +83,6 @@ def find_neighborhood(
         if not layer:
             break
     return neighborhood
-
-
-#: Maximum number of edges that a path search follows, which takes about 0.1 s.
-MAX_STEPS = 20_000
-
-
-def paths_between(
-    start: str, end: str, get_edges: EdgeLookup, depth: int, limit: int, max_steps: int = MAX_STEPS
-) -> tuple[list[tuple[Edge, ...]], bool]:
-    """Returns up to `limit` cycle-free paths of at most `depth` edges, and whether the search hit `max_steps`.
-
-    Shorter paths come first. Paths of equal length are in the order in which `get_edges` returns their edges.
-    """
-    paths: list[tuple[Edge, ...]] = []
-    queue: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque([(start, (), frozenset((start,)))])
-    step_count = 0
-    while queue:
-        vertex, path, visited = queue.popleft()
-        if len(path) >= depth:
-            continue
-        for edge in get_edges(vertex):
-            step_count += 1
-            if step_count > max_steps:
-                return paths, True
-            other = edge.other(vertex)
-            if other in visited:
-                continue
-            extended_path = (*path, edge)
-            if other == end:
-                paths.append(extended_path)
-                if len(paths) >= limit:
-                    return paths, False
-            else:
-                queue.append((other, extended_path, visited | {other}))
-    return paths, False
 
 
 @dataclass(frozen=True, slots=True)

@@ -203,15 +203,6 @@ def graph_impact() -> graph_pb2.GetImpactResponse:
     )  # fmt: skip
 
 
-async def test_paths_are_shown_edge_by_edge(controller: ScriptedController, serve: Serve) -> None:
-    way = graph_pb2.Path(edges=[edge("nodes/n1", "nodes/n2", "MEDIA", "OK")])
-    controller.on(graph_pb2.FindPathsRequest, graph_pb2.FindPathsResponse(paths=[way]))
-    ran = await ctl("get", "paths", "n1", "n2", "--server", await serve(controller))
-    assert "nodes/n1 → nodes/n2" in ran.out
-    (request,) = controller.requests(graph_pb2.FindPathsRequest)
-    assert (getattr(request, "from"), request.to) == ("nodes/n1", "nodes/n2")
-
-
 def declared() -> graph_pb2.Relationship:
     return graph_pb2.Relationship(
         name="domains/a1/relationships/r1",

@@ -134,7 +134,7 @@ async def test_names_are_completed(address: str, controller: ScriptedController)
 
 def test_every_get_supports_formats_and_accepts_or_explains_selector_and_watch() -> None:
     downloads = {"blob", "files", "join-command", "verification-summary"}
-    nameless = {*downloads, "events", "history", "move", "observations", "paths", "rotation"}
+    nameless = {*downloads, "events", "history", "move", "observations", "rotation"}
     for kind, command in verbs_of(verbs.get).items():
         flags = {flag: each for each in command.params for flag in each.opts}
         assert {"-l", "-w"} <= flags.keys(), kind

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -11,7 +10,6 @@ import grpc
 import pytest
 
 from controller.errors.exceptions import ServiceError
-from controller.features.domains import availability_api
 from controller.features.nodes.watched_reachability import WatchedReachability
 from controller.readmodel.blob_groups import iter_blob_groups
 from controller.rpc import history, watches
@@ -22,7 +20,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, availability_pb2, enrollment_pb2, node_pb2
+from souverix.v1 import artifact_pb2, enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
@@ -231,16 +229,3 @@ async def test_point_in_time_query_stops_listing_nodes_at_its_limit(
         await history.read_past_columns(root.replica, DOMAINS, 0)
 
     assert visits.take_count() <= MAX_VISITED
-
-
-async def test_availability_report_lists_nodes_in_slices(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(availability_api, "NAMES_PER_SLICE", SLICE_SIZE)
-    monkeypatch.setattr(availability_api, "SLICE_SIZE", SLICE_SIZE)
-    request = availability_pb2.ReportAvailabilityRequest()
-    request.start_time.FromSeconds(int(time.time()) - 5)
-
-    async def read_report() -> None:
-        replies = [reply async for reply in root.stub.ReportAvailability(request)]
-        assert replies[-1].summary.nodes == NODE_COUNT
-
-    assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_report()) <= MAX_VISITED

@@ -1,4 +1,4 @@
-"""Commands that query the fleet graph: a vertex's neighbourhood, its failure impact, and paths between vertices.
+"""Commands that query the fleet graph: a vertex's neighbourhood and its failure impact.
 
 The commands that manage declared edges are in `relationships`.
 """
@@ -23,23 +23,13 @@ from souverix.cli.commands.fleet.graph_drawing import (
     format_vertex,
     render_dot,
 )
-from souverix.cli.global_options import Format
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Key
 from souverix.cli.requests import apply_options, send
-from souverix.cli.results import (
-    Columns,
-    build_status_cell,
-    format_row,
-    present,
-    present_rows,
-    print_data_age,
-    show_table,
-)
+from souverix.cli.results import Columns, present, present_rows, print_data_age, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
-from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
 
@@ -216,51 +206,6 @@ def get_impact(session: Session, vertex: str, limit: int, **option_values: Any) 
     if reply.truncated:
         session.output.warn("the result is truncated at 10,000 vertices")
     print_data_age(session, reply)
-
-
-@verbs.get.command("paths")
-@click.argument("start", metavar="FROM")
-@click.argument("end", metavar="TO")
-@type_option
-@direction_option
-@depth_option(8, "Maximum number of edges in a path.")
-@option("--limit N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
-@listing.options(formats=[Format.CSV])
-def get_paths(session: Session, start: str, end: str, **option_values: Any) -> None:
-    """Show the shortest paths between two vertices, with the health of each edge.
-
-    Bare names refer to nodes. Without --type, paths follow signaling, media, control and bypass edges.
-
-    \b
-    souverixctl get paths a1-gw-1 a1-core-1
-    """
-    ends = {"from": _qualify_vertex_name(start), "to": _qualify_vertex_name(end)}
-    reply = send(session, graph_pb2.FindPathsRequest(), {**option_values, **ends})
-
-    def show_paths() -> None:
-        for path_number, path in enumerate(reply.paths, 1):
-            session.output.line(styled(f"{path_number}.", "bold"), styled(ends["from"]))
-            for edge in path.edges:
-                session.output.line(
-                    "  ",
-                    styled(f"{edge_source(edge)} → {edge.to}"),
-                    styled(enum_field_name(edge, "type").lower(), "cyan"),
-                    build_status_cell(edge_health(edge)),
-                )
-        if not reply.paths:
-            session.output.note(f"no path with at most {format_count(option_values['depth'], 'edge')}")
-
-    if session.output.rows_only:
-        rows = [
-            [str(path_number), *format_row(EDGE_COLUMNS, edge)]
-            for path_number, path in enumerate(reply.paths, 1)
-            for edge in path.edges
-        ]
-        session.output.table(("PATH", *EDGE_COLUMNS), rows, "no path")
-    else:
-        present(session, reply, show_paths)
-    if reply.truncated:
-        session.output.warn("the search reached its limit: there may be more paths")
 
 
 def _qualify_vertex_name(name: str) -> str:

@@ -30,7 +30,6 @@ from souverix.console.app import Console, Renderer
 from souverix.v1 import (
     attention_pb2,
     audit_pb2,
-    availability_pb2,
     command_pb2,
     conflict_pb2,
     connectivity_pb2,
@@ -161,23 +160,19 @@ async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree
         assert not place.replica.nodes.columns.column("present").any()
 
 
-async def test_metrics_availability_and_console_exclude_a_retired_zone(
+async def test_metrics_and_console_exclude_a_retired_zone(
     tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top = tree["global"]
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await top.write(Key("zone", "nodes/n1", LINK_STATE), live)
     monkeypatch.setattr("controller.features.metrics.gauges.MAX_POLL_INTERVAL_S", 0.1)
-    report = availability_pb2.ReportAvailabilityRequest(
-        domain="global", include_subtree=True, start_time=timestamp(wall_clock_ms() - 60_000)
-    )
     context = Context(server=top.address, principal="user:alice")
     async with gauging(top, tmp_path) as telemetry, AsyncClient(context) as client:
         modes, console = telemetry.gauges[catalogue.NODE_MODES.name], Console(client, Renderer())
 
         async def counted() -> list[bool]:
-            steps = [step async for step in top.stub.ReportAvailability(report)]
-            found = [bool(steps[-1].summary.nodes)]
+            found = []
             for page, link in (
                 ("/", "/domains/zone"),
                 ("/domains/region", "/domains/zone"),
@@ -188,10 +183,10 @@ async def test_metrics_availability_and_console_exclude_a_retired_zone(
             return found
 
         await until(lambda: "zone" in str(modes()), "the zone's gauges")
-        assert await counted() == [True] * 4
+        assert await counted() == [True] * 3
         await retire(top, "zone", force=True)
         await until(lambda: "zone" not in str(modes()), "the end of the zone's gauges")
-        assert await counted() == [False] * 4
+        assert await counted() == [False] * 3
 
 
 async def test_known_retired_ids_are_rejected_with_a_remedy(tree: Tree) -> None:

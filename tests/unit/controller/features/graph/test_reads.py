@@ -1,4 +1,4 @@
-"""Tests fleet graph queries: neighbourhoods, edge health, paths and failure impact."""
+"""Tests fleet graph queries: neighbourhoods, edge health and failure impact."""
 
 from __future__ import annotations
 
@@ -254,25 +254,6 @@ async def test_domain_failure_includes_all_its_members(root: Controller) -> None
     assert [(i.vertex, i.lost, i.remaining) for i in reply.impacts] == [("nodes/n1", False, 1)]
     whole = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="controllers/global-control"))
     assert {i.vertex for i in whole.impacts} == {"nodes/n1", "nodes/n2", "nodes/n3"}
-
-
-async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n2"))
-    await create(root, between("n2", "n3", MEDIA))
-    await create(root, between("n1", "n3", BYPASS))
-    request = graph_pb2.FindPathsRequest(
-        **{"from": "nodes/n1"},  # type: ignore[arg-type]
-        to="nodes/n3",
-        direction=graph_pb2.EDGE_DIRECTION_OUT,
-    )
-    ways = (await root.stub.FindPaths(request)).paths
-    assert [[e.to for e in way.edges] for way in ways] == [["nodes/n3"], ["nodes/n2", "nodes/n3"]]
-    request.max_paths = 1
-    assert len((await root.stub.FindPaths(request)).paths) == 1
-    request.max_paths = 17
-    code, info, _ = await refusal(root.stub.FindPaths(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "max_paths")
 
 
 async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(tmp_path: Path) -> None:
