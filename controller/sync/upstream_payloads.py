@@ -15,12 +15,14 @@ from controller.replica.replica import Replica
 from controller.sync.links import Links
 from controller.sync.parent_tls import tls_to_parent
 from controller.sync.strategy import get_effective_sync_strategy
+from souverix.agent.v1 import delta_pb2
 from souverix.dial.dialer import Dialer
+from souverix.internal.v1 import payload_owners_pb2, payload_owners_pb2_grpc
 from souverix.payloads.download import OPTIONS, download, find_delta
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import PayloadChunks
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
-from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
+from souverix.v1 import authority_pb2
 
 #: Timeout for an ownership query. It allows for connection setup over several consecutive satellite links.
 REQUEST_TIMEOUT_S = 120.0
@@ -46,30 +48,30 @@ class ParentPayloadClient:
             async for chunk in chunks:
                 yield chunk
 
-    async def find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
+    async def find_delta(self, digest: str, bases: Sequence[str]) -> delta_pb2.Delta | None:
         """Asks the parent for a delta from one of `bases` to `digest`. Raises `PayloadUnavailable`."""
         self._check_may_connect()
         return await find_delta(await self.addresses(), self._tls, digest, bases)
 
-    async def query_owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
+    async def query_owners(self, digest: str) -> payload_owners_pb2.GetPayloadOwnersResponse:
         """Asks the parent which domains in this subtree own a payload. Raises `PayloadUnavailable`.
 
         All of the parent's replicas are queried, because an upload may be known only to the replica that received it.
         """
         self._check_may_connect()
-        responses: list[payload_pb2.GetPayloadOwnersResponse] = []
+        responses: list[payload_owners_pb2.GetPayloadOwnersResponse] = []
         errors: list[str] = []
         started_s = time.monotonic()
 
         async def query_address(address: str) -> None:
             """Queries every replica that `address` resolves to. Unreachable IPs are ignored if another responds."""
-            request = payload_pb2.GetPayloadOwnersRequest(digest=digest)
+            request = payload_owners_pb2.GetPayloadOwnersRequest(digest=digest)
             has_response, has_more_routes = False, True
             async with Dialer(OPTIONS) as dialer:
                 try:
                     while has_more_routes:
                         async with await dialer.open([address], self._tls()) as connection:
-                            stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
+                            stub = payload_owners_pb2_grpc.PayloadOwnerServiceStub(connection.channel)
                             responses.append(await stub.GetPayloadOwners(request))
                         if len(responses) == 1 and not timeout.expired():
                             wait_s = RESPONSE_GRACE_S + 4 * (time.monotonic() - started_s)
@@ -85,7 +87,7 @@ class ParentPayloadClient:
         except TimeoutError:
             errors.append(f"a replica of {self._parent.controller} did not respond in time")
         errors += [response.problem for response in responses if response.problem]
-        return payload_pb2.GetPayloadOwnersResponse(
+        return payload_owners_pb2.GetPayloadOwnersResponse(
             domains=sorted({domain for response in responses for domain in response.domains}),
             problem=next(iter(errors), ""),
         )

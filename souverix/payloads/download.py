@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from souverix.agent.v1 import delta_pb2, delta_pb2_grpc
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.limits import chunk_bytes
 from souverix.payloads.delta_codec import MAX_BYTES
@@ -31,7 +32,7 @@ from souverix.v1 import payload_pb2, payload_pb2_grpc
 Source = Callable[[str, int], PayloadChunks]
 
 #: Looks up a delta, given a payload digest and candidate bases, or returns None. Raises `PayloadUnavailable`.
-FindDelta = Callable[[str, Sequence[str]], Awaitable[payload_pb2.Delta | None]]
+FindDelta = Callable[[str, Sequence[str]], Awaitable[delta_pb2.Delta | None]]
 
 #: Timeout for a delta lookup. A controller several levels upstream may have to queue and create the delta first.
 FIND_TIMEOUT_S = 300.0
@@ -105,13 +106,13 @@ async def download(
 
 async def find_delta(
     addresses: Sequence[str], get_tls: Callable[[], ClientTls | None], digest: str, base_digests: Sequence[str]
-) -> payload_pb2.Delta | None:
+) -> delta_pb2.Delta | None:
     """Asks the first available replica for a delta from one of `base_digests` to the payload `digest`.
 
     Returns None if there is no valid delta or the request is rejected. The caller then downloads the full payload,
     which surfaces any error. Raises `PayloadUnavailable` if none of the `addresses` is available.
     """
-    request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=base_digests)
+    request = delta_pb2.FindDeltaRequest(digest=digest, base_digests=base_digests)
     async with Dialer(OPTIONS) as dialer:
         while True:
             try:
@@ -119,7 +120,7 @@ async def find_delta(
             except Unreachable as error:
                 raise PayloadUnavailable(str(error)) from error
             try:
-                stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
+                stub = delta_pb2_grpc.DeltaServiceStub(connection.channel)
                 delta = (await stub.FindDelta(request, timeout=FIND_TIMEOUT_S)).delta
             except grpc.aio.AioRpcError as error:
                 if error.code() is not PayloadUnavailable.code:
@@ -132,7 +133,7 @@ async def find_delta(
                 await connection.close()
 
 
-def _is_valid_delta(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequest) -> bool:
+def _is_valid_delta(delta: delta_pb2.Delta, request: delta_pb2.FindDeltaRequest) -> bool:
     return (
         is_digest(delta.digest)
         and delta.digest != delta.payload_digest == request.digest

@@ -11,11 +11,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
+from souverix.agent.v1.delta_pb2 import Delta
 from souverix.payloads import delta_codec
 from souverix.payloads.download import Source
 from souverix.payloads.errors import PayloadCorrupt, PayloadError, PayloadUnavailable
 from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, is_digest
-from souverix.v1.payload_pb2 import Delta
 
 #: Maximum number of candidate bases that a receiver offers.
 MAX_BASES = 16

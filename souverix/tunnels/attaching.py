@@ -11,6 +11,8 @@ from typing import Any
 
 import grpc.aio
 
+from souverix.agent.v1.tunnel_link_pb2 import AttachTunnelRequest
+from souverix.agent.v1.tunnel_link_pb2_grpc import TunnelLinkServiceStub
 from souverix.dial.dialer import Dialer
 from souverix.dial.limits import STALL_TIMEOUT_S
 from souverix.payloads.download import OPTIONS
@@ -19,8 +21,7 @@ from souverix.payloads.limited_link import TrafficMeter
 from souverix.tasks import first_done
 from souverix.trust.channels import ClientTls
 from souverix.tunnels.frames import TunnelError, TunnelStream
-from souverix.v1.tunnel_pb2 import AttachTunnelRequest, TunnelEnd, TunnelFrame
-from souverix.v1.tunnel_pb2_grpc import TunnelServiceStub
+from souverix.v1.tunnel_pb2 import TunnelEnd, TunnelFrame
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class Attacher:
             async with Dialer(OPTIONS) as dialer:
                 while True:
                     async with await dialer.open(addresses, self.tls()) as connection:
-                        call = TunnelServiceStub(connection.channel).AttachTunnel()
+                        call = TunnelLinkServiceStub(connection.channel).AttachTunnel()
                         try:
                             async with asyncio.timeout(STALL_TIMEOUT_S):
                                 await call.write(AttachTunnelRequest(node=node, id=id))

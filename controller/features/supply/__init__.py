@@ -12,6 +12,8 @@ from controller.features.supply.sboms.api import SbomQueries
 from controller.features.supply.sboms.index import LiveSboms
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.rpc.host import Host
+from souverix.agent.v1 import delta_pb2
+from souverix.internal.v1 import payload_owners_pb2
 from souverix.v1 import artifact_pb2, payload_pb2
 
 
@@ -36,4 +38,7 @@ def install(host: Host) -> None:
         ArtifactMethods(replica, verifier, blobs.owners.uploaded),
         DocumentUploads(replica, blobs, tracker.recheck),
     )
-    host.serve(payload_pb2, PayloadMethods(replica, host.payloads, host.payload_rights, blobs, tracker.recheck))
+    payloads = PayloadMethods(replica, host.payloads, host.payload_rights, blobs, tracker.recheck)
+    host.serve(payload_pb2, payloads)
+    host.serve(delta_pb2, payloads, machines_only=True)
+    host.serve(payload_owners_pb2, payloads, machines_only=True)

@@ -1,4 +1,4 @@
-"""PayloadService: transfers artifact content to and from users, nodes, relays and child controllers."""
+"""Transfers artifact content to and from users, nodes, relays and child controllers."""
 
 from __future__ import annotations
 
@@ -31,6 +31,8 @@ from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.state.data_policy import PAYLOADS
+from souverix.agent.v1 import delta_pb2
+from souverix.internal.v1 import payload_owners_pb2
 from souverix.payloads.errors import PayloadError, PayloadNotFound
 from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks
 from souverix.payloads.pacing import next_grant, pace_chunks
@@ -162,7 +164,7 @@ class PayloadMethods(ServicePart):
             self._payloads.record_result(digest, error)
             raise
 
-    async def find_delta(self, request: payload_pb2.FindDeltaRequest, caller: Caller) -> payload_pb2.FindDeltaResponse:
+    async def find_delta(self, request: delta_pb2.FindDeltaRequest, caller: Caller) -> delta_pb2.FindDeltaResponse:
         """Finds or generates a delta between two releases of a component.
 
         The caller needs access to both payloads, because a delta reveals information about both.
@@ -178,7 +180,7 @@ class PayloadMethods(ServicePart):
             if base in valid_bases and (not readers or await self._payload_authorizer.is_allowed(readers, base))
         ]
         delta = await self._payloads.find(request.digest, bases, partial(self._try_consume_delta_token, caller))
-        return payload_pb2.FindDeltaResponse(delta=delta)
+        return delta_pb2.FindDeltaResponse(delta=delta)
 
     def _try_consume_delta_token(self, caller: Caller) -> bool:
         """Consumes a delta token, if available. A child's subtree shares one bucket, so new domains add no quota."""
@@ -189,8 +191,8 @@ class PayloadMethods(ServicePart):
         return self._delta_budgets.setdefault(branch, new_bucket).take(now_s)
 
     async def get_payload_owners(
-        self, request: payload_pb2.GetPayloadOwnersRequest, caller: Caller
-    ) -> payload_pb2.GetPayloadOwnersResponse:
+        self, request: payload_owners_pb2.GetPayloadOwnersRequest, caller: Caller
+    ) -> payload_owners_pb2.GetPayloadOwnersResponse:
         """Returns the domains in the calling controller's subtree that own a payload."""
         check_digest(request.digest, "digest")
         self._require_caller_in_subtree(caller)
@@ -198,7 +200,7 @@ class PayloadMethods(ServicePart):
             self._blobs.additions
         )
         subtree_root = caller.issued_by or self._own_domain
-        return payload_pb2.GetPayloadOwnersResponse(
+        return payload_owners_pb2.GetPayloadOwnersResponse(
             domains=await self._payload_authorizer.owners_within(subtree_root, request.digest), problem=problem
         )
 

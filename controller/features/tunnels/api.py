@@ -22,7 +22,7 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver
 from controller.sync.parent_tls import tls_to_parent
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import nodelink_pb2, tunnel_link_pb2
 from souverix.dial.limits import STALL_TIMEOUT_S
 from souverix.internal.v1 import sync_pb2
 from souverix.tasks import first_done, spawn
@@ -58,7 +58,7 @@ class _PendingTunnel(NamedTuple):
 
 
 class TunnelService(ServicePart):
-    """Implements the TunnelService RPCs."""
+    """Implements the TunnelService and TunnelLinkService RPCs."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host.replica)
@@ -79,8 +79,8 @@ class TunnelService(ServicePart):
         return self._serve_caller(requests, caller, "port", tunnel_pb2.ForwardPortResponse)
 
     async def attach_tunnel(
-        self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], caller: Caller
-    ) -> AsyncGenerator[tunnel_pb2.AttachTunnelResponse, None]:
+        self, requests: AsyncIterator[tunnel_link_pb2.AttachTunnelRequest], caller: Caller
+    ) -> AsyncGenerator[tunnel_link_pb2.AttachTunnelResponse, None]:
         """Accepts the next hop's connection for a pending tunnel. Without TLS, the tunnel ID is its only credential.
 
         Raises `ServiceError` (converted from `TunnelError`) if the request does not match a pending tunnel.
@@ -97,7 +97,7 @@ class TunnelService(ServicePart):
                 raise TunnelError("no pending tunnel matches this ID and caller", StatusCode.NOT_FOUND)
         disconnect_message = f"{self._id} lost its connection to {pending_tunnel.next_hop.name}"
         pending_tunnel.stream.set_result(downstream := ServedStream(requests, disconnect_message))
-        async with aclosing(downstream.responses(tunnel_pb2.AttachTunnelResponse)) as responses:
+        async with aclosing(downstream.responses(tunnel_link_pb2.AttachTunnelResponse)) as responses:
             async for response in responses:
                 yield response
 

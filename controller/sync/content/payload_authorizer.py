@@ -9,12 +9,12 @@ from controller.fleet.supply.content_access import can_access_content
 from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
+from souverix.internal.v1 import payload_owners_pb2
 from souverix.payloads.errors import PayloadError, PayloadNotFound, PayloadUnavailable
 from souverix.tasks import spawn
-from souverix.v1 import payload_pb2
 
 #: Asks the parent for the owners of a payload. Raises `PayloadError`.
-OwnerQuery = Callable[[str], Awaitable[payload_pb2.GetPayloadOwnersResponse]]
+OwnerQuery = Callable[[str], Awaitable[payload_owners_pb2.GetPayloadOwnersResponse]]
 
 #: Maximum number of concurrent queries to the parent. Each opens a connection.
 MAX_QUERIES = 16

@@ -15,6 +15,7 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from souverix.agent.v1 import delta_pb2
 from souverix.node.settings import Settings
 from souverix.payloads.download import download, find_delta
 from souverix.payloads.files import PayloadChunks
@@ -22,7 +23,7 @@ from souverix.payloads.limited_link import apply_link_limits
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
 from souverix.tunnels.attaching import Attacher, TunnelHandler
-from souverix.v1 import node_pb2, payload_pb2
+from souverix.v1 import node_pb2
 
 MIN_SAMPLE_BYTES = 1024 * 1024
 """Minimum transfer size for a throughput sample. Smaller transfers finish during TCP slow start."""
@@ -107,7 +108,7 @@ class Uplink:
         if self._kbps:
             state.link_quality.bandwidth_kbps = self._kbps
 
-    async def _find_delta(self, digest: str, base_digests: Sequence[str]) -> payload_pb2.Delta | None:
+    async def _find_delta(self, digest: str, base_digests: Sequence[str]) -> delta_pb2.Delta | None:
         return await find_delta(self._addresses(), self._tls, digest, base_digests)
 
     def _addresses(self) -> list[str]:

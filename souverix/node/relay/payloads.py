@@ -9,6 +9,7 @@ from typing import Any
 
 import grpc
 
+from souverix.agent.v1 import delta_pb2, delta_pb2_grpc
 from souverix.node.link.certificates import AgentCertificate
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.download import FindDelta, Source
@@ -21,7 +22,7 @@ MAX_CACHE_BYTES = 4 * 1024**3
 """Cache size, enough for the current and next versions of a few large images."""
 
 
-class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
+class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer, delta_pb2_grpc.DeltaServiceServicer):
     """Serves payload downloads and delta lookups to a relay's agents. Only controllers implement the other RPCs."""
 
     def __init__(
@@ -62,13 +63,13 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
                     yield payload_pb2.DownloadPayloadPacedResponse(**chunk._asdict())
 
     async def FindDelta(  # noqa: N802 gRPC method name
-        self, request: payload_pb2.FindDeltaRequest, context: Any
-    ) -> payload_pb2.FindDeltaResponse:
+        self, request: delta_pb2.FindDeltaRequest, context: Any
+    ) -> delta_pb2.FindDeltaResponse:
         """Finds a delta in the cache or at the controller. Relays do not generate deltas."""
         await self._authorize(context)
         async with _abort_on_error(context):
             delta = await self._payloads.find(request.digest, request.base_digests)
-        return payload_pb2.FindDeltaResponse(delta=delta)
+        return delta_pb2.FindDeltaResponse(delta=delta)
 
     async def _authorize(self, context: Any) -> None:
         problem = self._certificate and self._certificate.check_agent(context)

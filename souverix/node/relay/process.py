@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from souverix.agent.v1 import nodelink_pb2_grpc, renewal_pb2_grpc
+from souverix.agent.v1 import delta_pb2_grpc, nodelink_pb2_grpc, renewal_pb2_grpc, tunnel_link_pb2_grpc
 from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import AddressUnavailable
@@ -43,7 +43,7 @@ from souverix.tasks import first_done
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.identity import Kind
-from souverix.v1 import node_pb2, payload_pb2_grpc, tunnel_pb2_grpc
+from souverix.v1 import node_pb2, payload_pb2_grpc
 
 STOP_GRACE_S = 1.0
 """Grace period for agent streams when the relay shuts down."""
@@ -119,7 +119,7 @@ async def _run_services(
     log = EventLog(node)
     server = _create_server(relay, payloads, settings.listen, certificate)
     tunnels = RelayTunnels(node, uplink, certificate)
-    tunnel_pb2_grpc.add_TunnelServiceServicer_to_server(tunnels, server)
+    tunnel_link_pb2_grpc.add_TunnelLinkServiceServicer_to_server(tunnels, server)
     await server.start()
     log.info("relay_started", version=AGENT_VERSION, buffered=store.buffered_reports)
     try:
@@ -169,6 +169,7 @@ def _create_server(
     )
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
     payload_pb2_grpc.add_PayloadServiceServicer_to_server(payloads, server)
+    delta_pb2_grpc.add_DeltaServiceServicer_to_server(payloads, server)
     server.add_generic_rpc_handlers([build_who_am_i_handler(relay.upstream, certificate)])
     # Depending on its version, gRPC signals a bind failure by raising or by returning port 0.
     try:

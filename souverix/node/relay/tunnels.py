@@ -9,16 +9,16 @@ from typing import Any
 
 from grpc import StatusCode
 
+from souverix.agent.v1 import tunnel_link_pb2, tunnel_link_pb2_grpc
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.uplink import Uplink
 from souverix.node.tunnels.server import MAX_ATTACHED
 from souverix.tasks import spawn
 from souverix.tunnels.frames import TunnelError
 from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, read_first_request
-from souverix.v1 import tunnel_pb2, tunnel_pb2_grpc
 
 
-class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
+class RelayTunnels(tunnel_link_pb2_grpc.TunnelLinkServiceServicer):
     """Attaches to a tunnel at the controller on behalf of each agent that attaches at the relay."""
 
     def __init__(self, relay: str, uplink: Uplink, certificate: AgentCertificate | None) -> None:
@@ -26,8 +26,8 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         self._open_tunnel_counts = Counter[str]()
 
     async def AttachTunnel(  # noqa: N802 gRPC method name
-        self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], context: Any
-    ) -> AsyncGenerator[tunnel_pb2.AttachTunnelResponse, None]:
+        self, requests: AsyncIterator[tunnel_link_pb2.AttachTunnelRequest], context: Any
+    ) -> AsyncGenerator[tunnel_link_pb2.AttachTunnelResponse, None]:
         """Serves one tunnel. The controller validates the tunnel ID."""
         try:
             first = await read_first_request(requests)
@@ -40,7 +40,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         self._open_tunnel_counts[node] += 1
         task.add_done_callback(lambda _: self._on_closed(node, downstream))
         # The task outlives this RPC, so that it can notify the controller if the agent disconnects.
-        async for response in downstream.responses(tunnel_pb2.AttachTunnelResponse):
+        async for response in downstream.responses(tunnel_link_pb2.AttachTunnelResponse):
             yield response
 
     def _check_allowed(self, node: str, context: Any) -> None:

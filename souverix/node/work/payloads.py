@@ -7,12 +7,12 @@ from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
 
+from souverix.agent.v1.delta_pb2 import Delta
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadCorrupt
 from souverix.payloads.files import PartialFile, PayloadChunks, payload_file_name, run_disk_io
 from souverix.payloads.rebuilder import Rebuilder, find_delta_bases
 from souverix.payloads.transfers import download_missing
-from souverix.v1.payload_pb2 import Delta
 
 
 async def fetch(digest: str, directory: Path, source: Source) -> Path:

@@ -11,6 +11,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.features.supply import payloads
 from controller.features.supply.payloads import PayloadMethods
+from souverix.agent.v1 import delta_pb2
 from souverix.payloads.errors import PayloadNotFound
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, payload_pb2
@@ -42,8 +43,8 @@ class Top:
         request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=f"a{number}", spec=spec)
         await self._place.stub.CreateArtifact(request, **user)
 
-    async def find(self, domain: str, digest: str, *bases: str) -> payload_pb2.Delta:
-        request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
+    async def find(self, domain: str, digest: str, *bases: str) -> delta_pb2.Delta:
+        request = delta_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
         return (await self._methods.find_delta(request, _node_of(domain))).delta
 
     async def download(self, domain: str, digest: str) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from souverix.agent.v1.delta_pb2 import Delta
 from souverix.node.work.payloads import DeltaFetcher
 from souverix.payloads import delta_codec
 from souverix.payloads.deltas import DeltaPayloads
@@ -22,7 +23,6 @@ from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import MIN_CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, payload_file_name
 from souverix.payloads.rebuilder import find_delta_bases
 from souverix.trust.documents import sha256_digest
-from souverix.v1.payload_pb2 import Delta
 from tests.tar_releases import release, tar_of
 from tools.lab.waiting import until
 

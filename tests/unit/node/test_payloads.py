@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
+from souverix.agent.v1 import delta_pb2, delta_pb2_grpc
 from souverix.node.link.uplink import Uplink
 from souverix.node.settings import Settings
 from souverix.node.work.payloads import fetch
@@ -26,7 +27,7 @@ CONTENT = random.Random(1).randbytes(3 * CHUNK_BYTES)
 DIGEST = sha256_digest(CONTENT)
 
 
-class Replica(payload_pb2_grpc.PayloadServiceServicer):
+class Replica(payload_pb2_grpc.PayloadServiceServicer, delta_pb2_grpc.DeltaServiceServicer):
     """Sends the content up to a position, and ends with a status there."""
 
     def __init__(self, ends_at: int, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> None:
@@ -68,6 +69,7 @@ async def serving() -> AsyncIterator[Any]:
             for replica in replicas:
                 server = grpc.aio.server()
                 payload_pb2_grpc.add_PayloadServiceServicer_to_server(replica, server)
+                delta_pb2_grpc.add_DeltaServiceServicer_to_server(replica, server)
                 replica.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
                 await server.start()
                 stack.push_async_callback(server.stop, None)
@@ -117,24 +119,24 @@ async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_p
 class Naming(Replica):
     """Answers FindDelta with a delta or a status."""
 
-    def __init__(self, answer: payload_pb2.Delta | grpc.StatusCode) -> None:
+    def __init__(self, answer: delta_pb2.Delta | grpc.StatusCode) -> None:
         super().__init__(0)
         self._answer = answer
 
     async def FindDelta(self, request: Any, context: Any) -> Any:  # noqa: N802 the contract's name
-        if isinstance(self._answer, payload_pb2.Delta):
-            return payload_pb2.FindDeltaResponse(delta=self._answer)
+        if isinstance(self._answer, delta_pb2.Delta):
+            return delta_pb2.FindDeltaResponse(delta=self._answer)
         return await context.abort(self._answer, "not now")
 
 
 async def test_unrequested_delta_is_rejected(serving: Any) -> None:
     base, other = sha256_digest(b"base"), sha256_digest(b"other")
 
-    def delta(**changes: Any) -> payload_pb2.Delta:
+    def delta(**changes: Any) -> delta_pb2.Delta:
         fields = {"digest": other, "base_digest": base, "payload_digest": DIGEST}
-        return payload_pb2.Delta(**fields | {"size_bytes": 1, "payload_size_bytes": 2} | changes)
+        return delta_pb2.Delta(**fields | {"size_bytes": 1, "payload_size_bytes": 2} | changes)
 
-    async def found(*answers: Any) -> payload_pb2.Delta | None:
+    async def found(*answers: Any) -> delta_pb2.Delta | None:
         return await find_delta(await serving(*map(Naming, answers)), lambda: None, DIGEST, [base])
 
     assert await found(grpc.StatusCode.UNAVAILABLE, delta()) == delta()

@@ -12,6 +12,7 @@ from controller.eventlog.archive import archived_log
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
+from souverix.internal.v1 import payload_owners_pb2
 from souverix.trust.channels import ClientTls
 from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
@@ -78,7 +79,7 @@ async def test_content_is_not_reported_missing_until_the_stores_are_compared(rep
         return {await call.code() for call in calls}
 
     async def doubt() -> str:
-        request = payload_pb2.GetPayloadOwnersRequest(digest=sha256_digest(b"image"))
+        request = payload_owners_pb2.GetPayloadOwnersRequest(digest=sha256_digest(b"image"))
         own = replicas.federation.certificates.leaf(DOMAIN, Kind.CONTROLLER, f"{DOMAIN}-control")
         credentials = TrustFiles.in_directory(own).read()
         tls = ClientTls.from_credentials(credentials, credentials.controller_name())

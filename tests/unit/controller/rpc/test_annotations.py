@@ -79,7 +79,6 @@ def minimal_request(method: str, names: dict[str, str]) -> Any:
         "domain": "global",
         "end": len(SBOM),
         "field": "components.app.target_version",
-        "from": "nodes/n1",
         "group_by": "version",
         "method": "souverix.v1.NodeService/GetNode",
         "node": "n1",
@@ -87,7 +86,6 @@ def minimal_request(method: str, names: dict[str, str]) -> Any:
         "purl": "pkg:pypi/requests",
         "spec": {"action": {"ping": {}}},
         "start_time": utc_now() - timedelta(seconds=10),
-        "to": "nodes/n2",
         "vertex": "nodes/n1",
         "vulnerability": "CVE-2021-44228",
     }

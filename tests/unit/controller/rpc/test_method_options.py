@@ -19,6 +19,12 @@ def list_methods_with(option: Any) -> set[str]:
     return {name for name, method in METHODS.items() if method.GetOptions().HasExtension(option)}
 
 
+def test_no_public_method_is_only_for_machines() -> None:
+    machine_methods = [name for name, rule in methods.METHODS.items() if rule.machines and not rule.role]
+    assert machine_methods
+    assert not [name for name in machine_methods if name.startswith("/souverix.v1.")]
+
+
 def test_every_read_declares_its_inputs() -> None:
     assert list_methods_with(options_pb2.reads) == set(READS)
 
@@ -32,14 +38,7 @@ def test_only_reads_of_local_data_have_neither_a_domain_nor_inputs() -> None:
         and not methods.READ_INPUTS[name].ListFields()
     }
     about_this_controller = {"DiffState", "GetSite", "GetStatus", "ListFeeds", "ListPeers", "ListReplicas"}
-    by_digest = {
-        "DownloadBlob",
-        "DownloadPayload",
-        "DownloadPayloadPaced",
-        "FindDelta",
-        "GetPayload",
-        "GetPayloadOwners",
-    }
+    by_digest = {"DownloadBlob", "DownloadPayload", "DownloadPayloadPaced", "GetPayload"}
     assert unchecked == about_this_controller | by_digest
 
 

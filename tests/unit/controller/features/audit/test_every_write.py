@@ -45,7 +45,7 @@ from tools.lab.waiting import until
 #: Their side effects change no resource: they wake the controller's own work, or record the caller's trust bundle.
 UNAUDITED = ("SyncNow", "RequestSecretKey", "GetTrustBundle")
 #: They change nothing either. The tests of tunnels check their entries.
-TUNNELS = ("ReadLogs", "ForwardPort", "AttachTunnel")
+TUNNELS = ("ReadLogs", "ForwardPort")
 WRITES = METHODS.keys() - {*READS, *UNAUDITED, *TUNNELS}
 
 OF_MOVES = {"StartMove", "CancelMove", "CloseMove"}

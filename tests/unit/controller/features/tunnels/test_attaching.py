@@ -13,6 +13,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.tunnels.api import MAX_TUNNELS_PER_CALLER, TunnelService
+from souverix.agent.v1 import tunnel_link_pb2
 from souverix.v1 import node_pb2, tunnel_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import PlayedChild, tree_in
@@ -62,8 +63,8 @@ async def test_only_the_requested_child_can_attach_and_only_once(top: Controller
     asked = await child.receive("tunnel")
 
     async def attach(name: str = "zone-control", of: str = "zone", node: str = "n1", id: bytes = asked.id) -> None:
-        async def requests() -> AsyncIterator[tunnel_pb2.AttachTunnelRequest]:
-            yield tunnel_pb2.AttachTunnelRequest(node=node, id=id)
+        async def requests() -> AsyncIterator[tunnel_link_pb2.AttachTunnelRequest]:
+            yield tunnel_link_pb2.AttachTunnelRequest(node=node, id=id)
 
         caller = Caller(f"controller:{name}", "", issued_by=of)
         async with aclosing(top.host.get(TunnelService).attach_tunnel(requests(), caller)) as responses:
