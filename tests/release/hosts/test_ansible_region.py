@@ -24,9 +24,9 @@ NODES = {"edge-1": "192.0.2.11"}
 
 #: Ansible, and what it installs on hosts that reach a mirror. The version is that of Debian 12, the oldest one that the
 #: role supports.
-INSTALLED = ("ansible-core", "etcd-server", "openssl", "python3-apt")
+INSTALLED = ("ansible-core", "etcd-client", "etcd-server", "openssl", "python3-apt")
 
-#: Gathers the facts of each host once, instead of in all five runs.
+#: Gathers the facts of each host once, instead of in all four runs.
 CACHE_FACTS = "export ANSIBLE_GATHERING=smart ANSIBLE_CACHE_PLUGIN=jsonfile ANSIBLE_CACHE_PLUGIN_CONNECTION=/tmp/facts"
 
 #: Prints a run of the playbook. From its first change on, one read follows the other, and none may fail.
@@ -83,19 +83,17 @@ def test_region_is_deployed_on_empty_hosts_and_scaled_up(operator: Machine, tmp_
     def run(command: str) -> str:
         return operator.run("sh", "-c", f"cd {directory} || exit; {CACHE_FACTS}; {command}")
 
-    def refusal(hosts: str) -> str:
-        return run(f"! ansible-playbook -i {hosts} region.yml")
-
     first = CONTROLLERS["control-1"]
     (directory / "one.yml").write_text(inventory({"control-1": first}))
     run("ansible-playbook -i one.yml region.yml")
     run("souverixctl pki issue user admin --ca-dir fleet/region-a/ca --out admin")
     run(f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --version app=1")
 
-    assert "control-1 stores the region's event log" in refusal("hosts.yml --limit control-2,control-3")
     grown = changes(run("ansible-playbook -i hosts.yml region.yml"))
-    # The move of its log has given the first one the same settings already.
-    assert grown["Configure the controller"] == {"control-2", "control-3"}
+    assert grown["Join the cluster"] == {"control-2", "control-3"}
+    etcdctl = "etcdctl --cacert fleet/etcd/ca.pem --cert fleet/etcd/control-1.pem --key fleet/etcd/control-1.key"
+    members = json.loads(run(f"{etcdctl} --endpoints {first}:2379 member list --write-out json"))["members"]
+    assert {member["name"] for member in members if not member.get("isLearner")} == {*CONTROLLERS}
     for address in CONTROLLERS.values():
         assert "before" in run(f"souverixctl --tls admin --server {address}:7443 get policies")
     servers = ",".join(f"{address}:7443" for address in CONTROLLERS.values())
@@ -105,8 +103,6 @@ def test_region_is_deployed_on_empty_hosts_and_scaled_up(operator: Machine, tmp_
 
     assert "Restart=on-failure" in run(f"ssh {first} systemctl show --property=Restart etcd")
 
-    assert "log.kind would change to sqlite on control-1" in refusal("one.yml")
-
     # All controllers restart, but never all at once. Nothing else changes.
     run("printf '[history]\nstate_days = 100\n' >> fleet/region-a/region-a.toml")
     assert changes(run(PLAY_AND_READ.format(read=read))) == {
@@ -115,3 +111,6 @@ def test_region_is_deployed_on_empty_hosts_and_scaled_up(operator: Machine, tmp_
     }
     for address in CONTROLLERS.values():
         assert "100" in run(f"ssh {address} cat /etc/souverix/region-a.toml")
+
+    run("sed -i '/^kind = /s/etcd/sqlite/' fleet/region-a/region-a.toml")
+    assert "The role supports only etcd" in run("! ansible-playbook -i hosts.yml region.yml")

@@ -4,7 +4,7 @@
     name: etcd
     state: restarted
   throttle: 1
-  when: souverix_etcd_member.stat.exists
+  when: inventory_hostname in souverix_etcd_hosts
 
 - name: Restart the controller
   ansible.builtin.shell:

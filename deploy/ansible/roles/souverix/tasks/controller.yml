@@ -42,18 +42,6 @@
       --ca-dir /etc/souverix/ca --ip {{ souverix_address }} --out /etc/souverix/tls
     creates: /etc/souverix/tls/identity.pem
 
-- name: Migrate from SQLite to etcd when replicas are added
-  ansible.builtin.import_tasks: move_log.yml
-  when: souverix_has_etcd and inventory_hostname in souverix_sqlite_hosts
-
-# Ansible removes a failed host from the play. Without this check, the other hosts would start a new, empty event log.
-- name: Verify that the event log was migrated
-  ansible.builtin.assert:
-    that: souverix_sqlite_hosts | difference(ansible_play_hosts) | length == 0
-    quiet: true
-    fail_msg: The event log on {{ souverix_sqlite_hosts | join(', ') }} was not migrated. Fix that host and rerun the playbook.
-  any_errors_fatal: true
-
 - name: Configure the controller
   ansible.builtin.template:
     src: controller.toml.j2

@@ -51,11 +51,6 @@
   loop_control:
     label: "{{ item.value }}"
 
-- name: Check whether this host is already an etcd member
-  ansible.builtin.stat:
-    path: /var/lib/etcd/souverix/member
-  register: souverix_etcd_member
-
 - name: Configure etcd
   ansible.builtin.template:
     src: etcd.j2
@@ -70,7 +65,7 @@
     state: directory
     mode: "0755"
 
-- name: Configure etcd to restart on failure
+- name: Configure the etcd unit
   ansible.builtin.copy:
     content: |
       [Unit]
@@ -78,23 +73,44 @@
       [Service]
       Restart=on-failure
       RestartSec=2
-    dest: /etc/systemd/system/etcd.service.d/restart.conf
+      EnvironmentFile=-{{ souverix_etcd_bootstrap_file }}
+    dest: /etc/systemd/system/etcd.service.d/souverix.conf
     mode: "0644"
   register: souverix_etcd_unit
 
-- name: Reload systemd # noqa: no-handler
-  ansible.builtin.systemd:
-    daemon_reload: true
-  when: souverix_etcd_unit.changed
-
-# Start all members concurrently, because a new member waits for a quorum.
-- name: Start new members
+- name: Enable etcd
   ansible.builtin.systemd:
     name: etcd
     enabled: true
-    state: restarted
-    no_block: true
-  when: not souverix_etcd_member.stat.exists
+    daemon_reload: "{{ souverix_etcd_unit.changed }}"
+
+- name: Create the cluster on the first host
+  ansible.builtin.shell:
+    cmd: echo ETCD_INITIAL_CLUSTER_STATE=new > {{ souverix_etcd_bootstrap_file }} && systemctl restart etcd
+  changed_when: true
+  when: souverix_etcd_hosts | length == 0 and inventory_hostname == groups.souverix_controllers[0]
+
+# A host that has etcd data but has never run a controller may still be a learner.
+- name: Join the cluster
+  ansible.builtin.script:
+    cmd: >-
+      join-etcd.sh {{ inventory_hostname }} https://{{ souverix_address }}:2380
+      {{ souverix_etcd_data_dir }} {{ souverix_etcd_bootstrap_file }}
+  environment:
+    ETCDCTL_ENDPOINTS: "{{ souverix_peers | map('extract', hostvars, 'souverix_address') | product([':2379']) | map('join') | join(',') }}"
+    ETCDCTL_CACERT: /etc/etcd/ca.pem
+    ETCDCTL_CERT: /etc/etcd/member.pem
+    ETCDCTL_KEY: /etc/etcd/member.key
+  vars:
+    souverix_peers: "{{ (souverix_etcd_hosts or groups.souverix_controllers[:1]) | difference([inventory_hostname]) }}"
+  when: souverix_peers | length > 0 and inventory_hostname not in souverix_etcd_hosts | intersect(souverix_started_hosts)
+  # etcd allows one learner at a time.
+  throttle: 1
+
+- name: Remove the bootstrap settings
+  ansible.builtin.file:
+    path: "{{ souverix_etcd_bootstrap_file }}"
+    state: absent
 
 - name: Restart changed members
   ansible.builtin.meta: flush_handlers

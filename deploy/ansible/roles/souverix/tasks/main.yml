@@ -9,7 +9,7 @@
   become: false
 
 - name: Protect the existing event log
-  ansible.builtin.import_tasks: log_kind.yml
+  ansible.builtin.import_tasks: preflight.yml
   when: souverix_is_controller
 
 # Register only before the first start, so that later runs succeed even if the parent is unreachable.
@@ -26,7 +26,7 @@
 
 - name: Set up the etcd cluster
   ansible.builtin.import_tasks: etcd.yml
-  when: souverix_has_etcd
+  when: souverix_is_controller
 
 - name: Set up the controllers
   ansible.builtin.import_tasks: controller.yml

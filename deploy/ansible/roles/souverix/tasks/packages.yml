@@ -1,6 +1,6 @@
 - name: Update the apt cache and install etcd if needed
   ansible.builtin.apt:
-    name: "{{ 'etcd-server' if souverix_has_etcd else omit }}"
+    name: "{{ ['etcd-server', 'etcd-client'] if souverix_is_controller else omit }}"
     update_cache: true
     cache_valid_time: 86400
 
