@@ -93,10 +93,6 @@ class StreamIndex:
         """Clamps an event's timestamp to the time range of the run that contains it."""
         return min(max(hlc_timestamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index))
 
-    def floor_run_end(self, sequence: int) -> int:
-        """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""
-        return self._sequence_before(self.find_run(sequence + 1))
-
     def find_offset(self, sequence: int) -> int | None:
         """Returns the offset of the commit that contains an event, or None if the event is not in the log."""
         return self._read_for_event(_OFFSET, sequence)

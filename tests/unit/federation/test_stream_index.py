@@ -65,7 +65,6 @@ def check_event_queries(index: StreamIndex, runs: list[Run]) -> None:
     for sequence in range(ends[-1] + 2):
         remaining = [run for run in runs if run.sequence >= sequence]
         assert index.find_run(sequence) == len(runs) - len(remaining)
-        assert index.floor_run_end(sequence) == max(end for end in ends if end <= sequence)
         assert index.find_offset(sequence) == (remaining[0].offset if remaining else None)
         assert index.commit_time_ms(sequence) == (remaining[0].time_ms if remaining else None)
         assert not remaining or index.require_offset(sequence) == remaining[0].offset

@@ -201,16 +201,6 @@ class VulnerabilityScan:
         """Returns the number of nodes that have any of the findings."""
         return self._count_nodes(finding.uses for finding in findings)
 
-    def count_nodes_by_domain(self, findings: Iterable[VulnerabilityFinding]) -> dict[str, int]:
-        """Returns the number of nodes per domain that have any of the findings."""
-        location_by_row = np.full(self._row_count, -1)
-        for finding in findings if self.uses.nodes else ():
-            location_by_row[self.uses.rows[finding.uses]] = self.uses.location_codes[finding.uses]
-        location_counts, counts = (np.bincount(location_by_row[location_by_row >= 0]), defaultdict[str, int](int))
-        for code in np.flatnonzero(location_counts).tolist():
-            counts[self.uses.locations[code].domain] += location_counts.item(code)
-        return dict(counts)
-
     def gaps(self, masks: GapMasks | None = None) -> list[vulnerability_pb2.CoverageGap]:
         """Returns the coverage gaps in `masks`, or by default all gaps, sorted by descending node count."""
         gaps = [

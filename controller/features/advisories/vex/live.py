@@ -13,14 +13,11 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import vex_pb2
 
 DOCUMENT: Final = ResourceKind(vex_pb2.VexDocument, "vex-documents", aspects.VEX_DOCUMENT)
 EXEMPTION: Final = ResourceKind(vex_pb2.Exemption, "exemptions", aspects.EXEMPTION)
-
-_SUBJECTS: Final = (DOCUMENT.subject(""), EXEMPTION.subject(""))
 
 
 class _Declaration(NamedTuple):
@@ -50,13 +47,6 @@ class LiveSuppressions:
         self._verdict_cache: dict[str, _CachedVerdict] = {}
         self._current = Suppressions()
         self._computed_ms = 0
-
-    @staticmethod
-    def is_changed_by(applied: AppliedCommit) -> bool:
-        """Returns whether a commit may change the suppressions."""
-        return bool(
-            applied.select_keys(DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY)
-        ) or any(key.subject.startswith(_SUBJECTS) for key in applied.select_keys(aspects.EXISTENCE))
 
     async def current(self) -> Suppressions:
         """Returns the active suppressions. The same object is returned until its inputs change or it expires."""

@@ -268,12 +268,6 @@ class SbomStore:
             if plain.namespace in ("", package.namespace.lower()) or not (package.type or package.namespace)
         ]
 
-    def count_components(self) -> int:
-        """Returns the number of component versions in the index."""
-        with self._lock:
-            count: int = self._db.execute("SELECT count(*) FROM component").fetchone()[0]
-        return count
-
     def components_after(self, last_id: int) -> tuple[dict[int, SbomComponent], int]:
         """Returns the components and markers with an ID greater than `last_id`, and the current document count."""
         with self._lock:

@@ -208,10 +208,6 @@ def get_impact(session: Session, vertex: str, limit: int, **option_values: Any) 
     print_data_age(session, reply)
 
 
-def _qualify_vertex_name(name: str) -> str:
-    return name if name.partition("/")[0] in VERTEX_COLLECTIONS else f"nodes/{name}"
-
-
 def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
     """Prints the graph for `request`, then prints each change until interrupted. Raises ApiError."""
     view = _GraphView()
