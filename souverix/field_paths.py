@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
+
+_PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
+
+
+def quote_segment(name: str) -> str:
+    """Returns a key as a segment of a drift path. An ambiguous key, such as "a.b", is quoted as a JSON string."""
+    return name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
 
 
 def leaf_values(document: Any, path: str = "") -> Iterator[tuple[str, Any]]:

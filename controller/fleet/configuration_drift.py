@@ -19,6 +19,7 @@ import rfc8785
 from google.protobuf.struct_pb2 import Struct, Value
 
 from federation.errors import InvalidWrite
+from souverix.field_paths import quote_segment
 from souverix.trust.documents import sha256_digest, struct_to_document
 from souverix.v1 import drift_pb2
 
@@ -58,7 +59,6 @@ Leaf = str | float | bool | None | list["Leaf"] | dict[str, "Leaf"]
 #: The keys that lead from the document root to a field.
 Path = tuple[str, ...]
 
-_PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
 _PATH_SEGMENT = re.compile(r'"(?:[^"\\]|\\.)*"|[^."]+')
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 
@@ -106,7 +106,7 @@ class ComparisonRules:
 
 def format_path(path: Path) -> str:
     """Formats a path in dotted notation. Ambiguous keys are quoted as JSON strings."""
-    return ".".join(name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False) for name in path)
+    return ".".join(map(quote_segment, path))
 
 
 def parse_path(text: str) -> Path:

@@ -38,6 +38,7 @@ from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import get_controller_id_for_domain
 from souverix.diagnosis.service import Service, explain_unwritable
+from souverix.dial.proxies import join_host_port
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots, call_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_systemd_managed, start_service
@@ -45,7 +46,7 @@ from souverix.join.token import Token
 from souverix.pkcs11.keys import ensure_ca_key
 from souverix.pkcs11.options import new_key_option
 from souverix.pkcs11.uri import KeyUri
-from souverix.settings.addresses import is_host, is_ip_address, is_loopback, join_host_port
+from souverix.settings.addresses import is_host, is_ip_address, is_loopback
 from souverix.settings.options import combined, option
 from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.errors import TrustError

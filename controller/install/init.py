@@ -19,12 +19,12 @@ from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidWrite
 from federation.events.identifiers import get_controller_id_for_domain
 from souverix.agent.v1 import join_pb2
+from souverix.dial.proxies import join_host_port
 from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token
 from souverix.pkcs11.keys import ensure_ca_key, ensure_signing_key
 from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
-from souverix.settings.addresses import join_host_port
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.trust.ca import IssuingCa, new_root

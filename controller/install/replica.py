@@ -33,6 +33,7 @@ from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.diagnosis.service import explain_unwritable
+from souverix.dial.proxies import join_host_port
 from souverix.formats.backup.layout import FILES, MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE, InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import format_request_file
@@ -41,7 +42,7 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
-from souverix.settings.addresses import advertised_address, is_loopback, join_host_port, parse_host
+from souverix.settings.addresses import advertised_address, is_loopback, parse_host
 from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import fingerprint, parse_pem

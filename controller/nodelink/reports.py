@@ -35,13 +35,14 @@ from controller.nodelink.report_events import (
     get_latest_snapshot_sequences,
     sanitize_report,
 )
-from controller.replica.blobs import DIGEST_PATTERN, MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
+from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
 from controller.replica.journal import Journal
 from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
 from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.digests import is_digest
 from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)
@@ -328,7 +329,7 @@ def _check_chunks(report: nodelink_pb2.Report) -> None:
             f"report {report.sequence} references too many chunks: {len(digests)} (limit {MAX_REQUESTED_CHUNKS})"
         )
     for digest in digests:
-        if not DIGEST_PATTERN.fullmatch(digest):
+        if not is_digest(digest):
             raise LinkProtocolError(f"report {report.sequence} contains an invalid digest {digest[:80]!r}")
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from controller.replica.content_feed import ContentFeed, Item
 from controller.replica.owners import ContentClaim, Ownership
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.payloads.files import stat_files
+from souverix.trust.digests import is_digest
 from souverix.trust.documents import sha256_digest
 from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.v1 import observation_pb2
@@ -32,8 +32,6 @@ MAX_DISK_FRACTION = 0.25
 
 #: The size limit on a small disk. It holds 200 KB package lists for 20,000 hosts.
 MIN_LIMIT_BYTES = 4 * 1024 * 1024 * 1024
-
-DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 class BlobStoreError(Exception):
@@ -101,7 +99,7 @@ class BlobStore:
 
     async def missing(self, digests: Iterable[str]) -> list[str]:
         """Returns the digests that are not in the store, in order. Skips duplicate and invalid digests."""
-        paths = {digest: self._path(digest) for digest in digests if DIGEST_PATTERN.fullmatch(digest)}
+        paths = {digest: self._path(digest) for digest in digests if is_digest(digest)}
         return await asyncio.to_thread(lambda: [digest for digest, path in paths.items() if not path.exists()])
 
     async def missing_for_owners(self, claimed: Iterable[ContentClaim]) -> list[ContentClaim]:
@@ -137,14 +135,14 @@ class BlobStore:
     def digests(self, prefix: str = "??") -> list[str]:
         """Lists the stored digests whose first two hex digits match the glob pattern `prefix`. Blocks."""
         digests = (f"sha256:{path.name}" for path in self.directory.glob(f"{prefix}/*"))
-        return sorted(filter(DIGEST_PATTERN.fullmatch, digests))
+        return sorted(filter(is_digest, digests))
 
     def size_bytes(self) -> int:
         """Returns the total size of the store, including leftovers from interrupted writes. Blocks."""
         return sum(status.st_size for _, status in stat_files(self.directory, "??/*"))
 
     def _path(self, digest: str) -> Path:
-        if not DIGEST_PATTERN.fullmatch(digest):
+        if not is_digest(digest):
             raise InvalidChunk(f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits")
         name = digest.partition(":")[2]
         return self.directory / name[:2] / name

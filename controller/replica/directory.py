@@ -14,8 +14,7 @@ from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_log import EtcdLog
 from controller.replica.replica import Replica
 from souverix.dial.learned_addresses import MAX_REPLICAS
-from souverix.dial.proxies import split_host_port
-from souverix.settings.addresses import join_host_port
+from souverix.dial.proxies import join_host_port, split_host_port
 from souverix.v1 import replica_pb2
 
 _log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 from controller.replica.content_feed import ContentFeed, Item
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1 import content_pb2
-from souverix.payloads.files import is_digest
+from souverix.trust.digests import is_digest
 from souverix.trust.durable_files import sync_directory
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
 from controller.readmodel.blob_groups import BlobGroup, iter_blob_groups, iter_deleted_nodes
-from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
+from controller.replica.blobs import BlobStore, ChunkMissing, chunk_digests
 from controller.replica.content_feed import incomplete_reason
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
@@ -21,6 +21,7 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import BLOBS, restricting_domain
+from souverix.trust.digests import is_digest
 from souverix.v1 import node_pb2, observation_pb2
 
 
@@ -105,7 +106,7 @@ class BlobDownloads(ServicePart):
 
 def check_digest(digest: str, field: str) -> None:
     """Raises `InvalidField` for `field` unless `digest` is a well-formed SHA-256 digest."""
-    if not DIGEST_PATTERN.fullmatch(digest):
+    if not is_digest(digest):
         raise InvalidField(
             field, f"{digest[:80]!r} is not a valid digest; expected sha256: followed by 64 hexadecimal digits"
         )

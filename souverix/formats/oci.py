@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
+
+from souverix.trust.digests import is_digest
 
 INDEX = "application/vnd.oci.image.index.v1+json"
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -34,8 +35,6 @@ MAX_ENTRIES = 256
 
 #: The default variant of each architecture.
 _BASE_VARIANTS = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
-
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
 #: Reads a blob by digest, optionally truncated to MAX_DOCUMENT_BYTES + 1 bytes. Its exceptions propagate.
 ReadBlob = Callable[[str], bytes]
@@ -243,7 +242,7 @@ def _parse_descriptor(table: object) -> Descriptor:
     if not isinstance(table, dict):
         raise InvalidImage("a descriptor is not a JSON object")
     digest, size_bytes = _get_field(table, "digest", str), _get_field(table, "size", int)
-    if not _DIGEST.fullmatch(digest):
+    if not is_digest(digest):
         raise InvalidImage(f"{digest[:80]!r} is not a SHA-256 digest")
     if not 0 <= size_bytes < 2**63:
         raise InvalidImage(f"the size of {digest} is out of range")

@@ -20,9 +20,10 @@ from typing import IO
 from souverix.agent.v1.delta_pb2 import Delta
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadCorrupt, PayloadError
-from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, is_digest, run_disk_io
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, run_disk_io
 from souverix.payloads.rebuilder import MAX_BASES, Rebuilder, find_delta_bases, run_codec
 from souverix.payloads.transfers import Payloads
+from souverix.trust.digests import is_digest
 from souverix.trust.durable_files import write_durably
 
 #: The index file in the payload store's directory.

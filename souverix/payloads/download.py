@@ -22,10 +22,11 @@ from souverix.payloads.errors import (
     PayloadNotFound,
     PayloadUnavailable,
 )
-from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, is_digest
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.trust.channels import ClientTls
+from souverix.trust.digests import is_digest
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
 #: Streams a payload, given its digest and a start offset. Chunks carry the total size. Raises `PayloadError`.

@@ -14,7 +14,6 @@ import errno
 import hashlib
 import io
 import os
-import re
 import shutil
 from collections.abc import AsyncGenerator, Callable, Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from souverix.payloads.errors import InsufficientSpace, PayloadCorrupt, PayloadNotFound
+from souverix.trust.digests import is_digest
 from souverix.trust.durable_files import sync_directory
 
 #: Chunk size for reading and sending payloads. Agents accept messages of up to 1 MiB.
@@ -33,8 +33,6 @@ MIN_CHUNK_BYTES = 4096
 
 #: Disk space that payloads leave free, so that the event log or the agent's database can grow.
 RESERVED_BYTES = 128 * 1024 * 1024
-
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
 #: A store's subdirectories. Files only move from left to right, so searching in this order cannot miss a file.
 PARTIAL, CACHED, RETAINED = AREAS = ("arriving", "cached", "kept")
@@ -69,11 +67,6 @@ async def run_disk_io(call: Callable[..., T], *arguments: Any) -> T:
         if isinstance(result, io.IOBase | PartialFile):
             result.close()
         raise
-
-
-def is_digest(text: str) -> bool:
-    """Returns whether a string is a well-formed payload digest."""
-    return _DIGEST.fullmatch(text) is not None
 
 
 def payload_file_name(digest: str) -> str:

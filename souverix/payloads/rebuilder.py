@@ -15,7 +15,8 @@ from souverix.agent.v1.delta_pb2 import Delta
 from souverix.payloads import delta_codec
 from souverix.payloads.download import Source
 from souverix.payloads.errors import PayloadCorrupt, PayloadError, PayloadUnavailable
-from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, is_digest
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks
+from souverix.trust.digests import is_digest
 
 #: Maximum number of candidate bases that a receiver offers.
 MAX_BASES = 16

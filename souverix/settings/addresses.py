@@ -9,6 +9,7 @@ from itertools import combinations
 from typing import Annotated
 from urllib.parse import urlsplit
 
+from souverix.dial.proxies import join_host_port
 from souverix.settings.declaration import Rule
 
 _ADDRESS = re.compile(r"(\S+):(\d{1,5})", re.ASCII)
@@ -42,11 +43,6 @@ def is_wildcard(host: str) -> bool:
 def is_host(text: str) -> bool:
     """Returns whether a string is a DNS name or a non-wildcard IP address."""
     return bool(_DNS_NAME.fullmatch(text) or is_ip_address(text)) and not is_wildcard(text)
-
-
-def join_host_port(host: str, port: int | str) -> str:
-    """Returns HOST:PORT, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def advertised_address(address: str, host: str) -> str:

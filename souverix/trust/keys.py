@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import (
     generate_private_key,
 )
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from souverix.trust.errors import KeyUnreadable
@@ -82,7 +83,7 @@ class Ed25519Verifier:
         return True
 
 
-def public_key_hash(key: EllipticCurvePublicKey) -> bytes:
+def public_key_hash(key: PublicKeyTypes) -> bytes:
     """Returns the SHA-256 of a public key's DER SubjectPublicKeyInfo, which users compare to verify the key."""
     spki = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(spki).digest()

@@ -32,9 +32,10 @@ from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.dial.learned_addresses import MAX_REPLICAS
+from souverix.dial.proxies import join_host_port
 from souverix.formats.backup.keys import is_valid_recipient
 from souverix.formats.backup.layout import MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE
-from souverix.settings.addresses import is_host, join_host_port
+from souverix.settings.addresses import is_host
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import audit_pb2, enrollment_pb2, replica_pb2
 

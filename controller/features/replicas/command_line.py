@@ -17,7 +17,8 @@ from controller.config.service import find_service
 from controller.eventlog.errors import LogError
 from controller.features.replicas.log_migration import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
-from souverix.settings.addresses import join_host_port, parse_host
+from souverix.dial.proxies import join_host_port
+from souverix.settings.addresses import parse_host
 from souverix.settings.commands import StrictCommand
 from souverix.trust.durable_files import sync_directory, write_durably
 

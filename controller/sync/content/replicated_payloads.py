@@ -19,7 +19,8 @@ from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadNotFound
-from souverix.payloads.files import PayloadStore, is_digest, payload_file_name, run_disk_io
+from souverix.payloads.files import PayloadStore, payload_file_name, run_disk_io
+from souverix.trust.digests import is_digest
 from souverix.trust.durable_files import sync_directory, write_durably
 
 

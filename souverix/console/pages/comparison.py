@@ -11,10 +11,9 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from souverix.console.display import enum_label
+from souverix.field_paths import quote_segment
 from souverix.formatting import normalize_numbers
 from souverix.v1 import drift_pb2, node_pb2
-
-_PLAIN_NAME = re.compile(r'[^."\\\x00-\x20]+')
 
 
 class DriftRow(NamedTuple):
@@ -168,12 +167,7 @@ def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
 
 
 def _get_component_path(component: str, field: str) -> str:
-    return f"components.{_quote_segment(component)}.{field}"
-
-
-def _quote_segment(name: str) -> str:
-    """Quotes a field path segment if necessary, in the same way as the controller."""
-    return name if _PLAIN_NAME.fullmatch(name) else json.dumps(name, ensure_ascii=False)
+    return f"components.{quote_segment(component)}.{field}"
 
 
 def _flatten_configuration(configuration: Message) -> dict[str, str]:
@@ -183,7 +177,7 @@ def _flatten_configuration(configuration: Message) -> dict[str, str]:
 
 def _flatten(document: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
     for name, value in document.items():
-        path = prefix + _quote_segment(name)
+        path = prefix + quote_segment(name)
         if isinstance(value, dict) and value:
             yield from _flatten(value, f"{path}.")
         else:

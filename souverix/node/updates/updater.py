@@ -21,6 +21,7 @@ from souverix.node.logs import EventLog
 from souverix.node.updates.file_list import FileChecker, FileList
 from souverix.node.updates.records import Measurement
 from souverix.trust.canonical_json import canonical_object
+from souverix.trust.digests import is_digest
 
 EXIT_TEMPFAIL: Final = 75
 """Exit code for a temporary failure, after which the verb is retried. EX_TEMPFAIL in sysexits.h."""
@@ -36,8 +37,6 @@ _TRANSIENT_ERRNOS: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFI
 
 _MFD_CLOEXEC: Final = 1
 """From <sys/mman.h>."""
-
-_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 TERMINATION_GRACE_S = 5.0
 """Grace period between SIGTERM and SIGKILL."""
@@ -266,7 +265,7 @@ def parse_inspection(output: str, checker: FileChecker, mask: Callable[[str], st
     damage = damage or mask(fields.get("damage", "").strip())
     measurement = Measurement(
         version=fields.get("version", "").strip()[:MAX_REASON_CHARS],
-        digest=digest if _DIGEST.fullmatch(digest) and not damage else "",
+        digest=digest if is_digest(digest) and not damage else "",
         damage=damage[-MAX_REASON_CHARS:],
         is_adoptable=digest == "unknown",
         health=fields.get("health", "").strip(),

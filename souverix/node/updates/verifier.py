@@ -19,7 +19,6 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from souverix.node.updates.records import EffectivePins, Release, Target, VerificationGrade
 from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
@@ -37,6 +36,7 @@ from souverix.trust.evidence.envelopes import (
 from souverix.trust.evidence.keys import PublicKey, is_valid_signature
 from souverix.trust.evidence.pins import MAX_SUCCESSIONS, Pins, apply_successions, read_pins
 from souverix.trust.evidence.release_statements import RELEASE_TYPE, ReleaseStatement, read_release_statement
+from souverix.trust.keys import public_key_hash
 
 MAX_DOCUMENTS = 32
 """Maximum number of signed documents checked per release. Valid artifacts have fewer."""
@@ -67,7 +67,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
         generation=pins.generation,
         requires_statement=pins.requires_statement(request.component),
     )
-    keys = {name: _compute_key_digest(key) for name, key in pins.get_signing_keys(request.component).items()}
+    keys = {name: public_key_hash(key).hex() for name, key in pins.get_signing_keys(request.component).items()}
     result = VerifierResponse(
         pins=effective_pins,
         followed=tuple(succession.decode() for succession in applied_successions),
@@ -81,11 +81,6 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     except _Rejected as rejection:
         return replace(result, refusal=str(rejection))
     return replace(result, proof=replace(proof, key_digest=keys[proof.signer]))
-
-
-def _compute_key_digest(key: PublicKey) -> str:
-    key_der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return hashlib.sha256(key_der).hexdigest()
 
 
 def _require_signed_release(target: Target, hardware_model: str) -> Release:

@@ -12,7 +12,7 @@ from souverix.node.storage.configuration import check_document
 from souverix.node.updates.declaration import is_component_name
 from souverix.node.updates.records import PayloadRef, Release, Target
 from souverix.node.updates.updater import MAX_REASON_CHARS
-from souverix.payloads.files import is_digest
+from souverix.trust.digests import is_digest
 from souverix.trust.documents import struct_to_document
 
 MAX_NAME_BYTES = 128

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import takewhile
@@ -25,6 +24,7 @@ from controller.features.advisories.matching.messages import (
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.evaluation import MatchStatus
+from controller.features.advisories.osv.records import ADVISORY_ID_PATTERN
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.supply.artifacts import ArtifactMethods
 from controller.features.supply.sboms.api import MAX_PURLS, count_nodes_by_exposure
@@ -47,8 +47,6 @@ MAX_CONCURRENT_QUERIES: Final = 2
 
 #: Maximum number of vulnerabilities returned for one ID. A kernel advisory can cover hundreds.
 MAX_VULNERABILITIES_PER_ID: Final = 16
-
-_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 
 
 def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> LiveMatches:
@@ -105,7 +103,7 @@ class VulnerabilityQueries(ServicePart):
         self, request: vulnerability_pb2.FindVulnerableNodesRequest, caller: Caller
     ) -> vulnerability_pb2.FindVulnerableNodesResponse:
         """Finds the nodes affected by a vulnerability. Raises `InvalidWrite` if the ID is malformed."""
-        if not _ID_PATTERN.fullmatch(vulnerability_id := request.vulnerability):
+        if not ADVISORY_ID_PATTERN.fullmatch(vulnerability_id := request.vulnerability):
             raise InvalidField(
                 "vulnerability",
                 f"{vulnerability_id[:80]!r} is not a valid vulnerability ID; expected an ID such as CVE-2021-44228",

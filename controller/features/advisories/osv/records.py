@@ -29,7 +29,7 @@ MAX_SUMMARY_CHARACTERS: Final = 200
 #: Maximum number of range events per package in a record. Finding the fixed version is quadratic at worst.
 MAX_EVENTS: Final = 2000
 
-_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
+ADVISORY_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 _MODULE_STREAM_PATTERN: Final = re.compile(r"\w:(\d+(?:\.\d+)?) ")
 _RANGE_EVENT_TYPES: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
 _TYPE_NAMES: Final[dict[type, str]] = {dict: "an object", list: "a list", str: "a string"}
@@ -97,7 +97,7 @@ def read_advisory(content: bytes) -> Advisory:
     """Parses an OSV record from JSON. Raises `InvalidAdvisory`."""
     record = _parse_json(content)
     id_ = _get_field(record, "id", str)
-    if not _ID_PATTERN.fullmatch(id_):
+    if not ADVISORY_ID_PATTERN.fullmatch(id_):
         raise InvalidAdvisory(
             f"id: {id_[:40]!r} is not a valid advisory ID; expected an ID such as 'GHSA-jfh8-c2jp-5v3q'"
         )
@@ -229,7 +229,7 @@ def _parse_summary(record: dict[str, Any]) -> str:
 
 
 def _parse_ids(record: dict[str, Any], name: str) -> tuple[str, ...]:
-    return tuple(filter(_ID_PATTERN.fullmatch, map(str.strip, _get_list(record, name, str))))
+    return tuple(filter(ADVISORY_ID_PATTERN.fullmatch, map(str.strip, _get_list(record, name, str))))
 
 
 def _parse_upstream_ids(record: dict[str, Any]) -> tuple[str, ...]:

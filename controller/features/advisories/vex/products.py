@@ -5,7 +5,6 @@ Results use three-valued logic: True, False, or None for unknown.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -24,9 +23,9 @@ from controller.features.supply.sboms.purls import (
 from controller.features.supply.sboms.version_ranges import InRange, InvalidRange
 from controller.features.supply.sboms.version_schemes import SCHEMES
 from controller.fleet.supply.platforms import installed_digest
+from souverix.trust.digests import is_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
-_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _TRUTH_ORDER: Final = (False, None, True)
 
 
@@ -70,7 +69,7 @@ class ProductIdentity(NamedTuple):
             return self
         if version.startswith("vers:"):
             return self._replace(versions=version)
-        digest = version if _DIGEST.fullmatch(version) else self.digest
+        digest = version if is_digest(version) else self.digest
         return self._replace(digest=digest, purl=self.purl._replace(version=version))
 
     def matches_product(self, product: Product) -> bool | None:
@@ -126,7 +125,7 @@ def parse_identity(text: str, sha256: str = "") -> ProductIdentity:
     """Parses a package URL, digest or NAME@DIGEST image reference. `sha256` is an optional fallback hex digest."""
     purl = read_purl(text)
     version = purl.version if purl else text.rpartition("@")[2]
-    digest = version if _DIGEST.fullmatch(version) else sha256 and f"sha256:{sha256.lower()}"
+    digest = version if is_digest(version) else sha256 and f"sha256:{sha256.lower()}"
     if purl is None:
         return ProductIdentity(digest)
     qualifiers = PackageURL.from_string(text).qualifiers

@@ -27,8 +27,8 @@ from controller.sync.bundle.dry_run import MAX_RETAINED_SUBJECTS, DryRun
 from controller.sync.bundle.resources import Resource, find_relinked, find_resource
 from federation.events.aspects import ARTIFACT, REVOCATION
 from souverix.formatting import format_count
-from souverix.payloads.files import is_digest
 from souverix.payloads.transfers import Payloads
+from souverix.trust.digests import is_digest
 from souverix.v1 import controller_pb2
 
 #: Maximum number of listed resources of one kind, and maximum total size of their diffs.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,9 +19,9 @@ from souverix.cli.errors import IntegrityError
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.settings.options import option
+from souverix.trust.digests import is_digest
 from souverix.v1 import node_pb2
 
-_DIGEST_PATTERN = re.compile("sha256:[0-9a-f]{64}")
 # The largest known SBOMs are several hundred MiB.
 MAX_BLOB_BYTES = 1024 * 1024 * 1024
 # A download fails after this many consecutive attempts that receive no data.
@@ -84,7 +83,7 @@ def download_to_path(
         IntegrityError: If the content does not match the digest.
     """
     digest = request.digest
-    if not _DIGEST_PATTERN.fullmatch(digest):
+    if not is_digest(digest):
         raise BadInput(f"invalid digest {digest!r}", "use sha256: followed by 64 lowercase hexadecimal digits")
     if path == "-":
         with TemporaryFile() as buffer:

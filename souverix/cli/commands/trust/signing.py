@@ -24,10 +24,10 @@ from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
 from souverix.formatting import format_count
-from souverix.payloads.files import is_digest
 from souverix.payloads.platforms import platform_list
 from souverix.settings.options import combined, option
 from souverix.trust.bounded_files import read_bounded
+from souverix.trust.digests import is_digest
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, Envelope, is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.pins import SUCCESSION_TYPE, read_pins, read_succession
