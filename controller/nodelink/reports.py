@@ -42,6 +42,7 @@ from controller.replica.retrying_commits import commit, wait_for_log_space
 from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
+from souverix.formatting import quote_truncated
 from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)
@@ -329,7 +330,7 @@ def _check_chunks(report: nodelink_pb2.Report) -> None:
         )
     for digest in digests:
         if not DIGEST_PATTERN.fullmatch(digest):
-            raise LinkProtocolError(f"report {report.sequence} contains an invalid digest {digest[:80]!r}")
+            raise LinkProtocolError(f"report {report.sequence} contains an invalid digest {quote_truncated(digest)}")
 
 
 def _decompress(chunk: nodelink_pb2.ValueChunk) -> bytes:

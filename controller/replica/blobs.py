@@ -18,6 +18,7 @@ from pathlib import Path
 from controller.eventlog.disk import get_disk_space
 from controller.replica.content_feed import ContentFeed, Item
 from controller.replica.owners import ContentClaim, Ownership
+from souverix.formatting import quote_truncated
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.payloads.files import stat_files
 from souverix.trust.documents import sha256_digest
@@ -145,7 +146,9 @@ class BlobStore:
 
     def _path(self, digest: str) -> Path:
         if not DIGEST_PATTERN.fullmatch(digest):
-            raise InvalidChunk(f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits")
+            raise InvalidChunk(
+                f"invalid digest {quote_truncated(digest)}: expected sha256: followed by 64 hexadecimal digits"
+            )
         name = digest.partition(":")[2]
         return self.directory / name[:2] / name
 

@@ -21,6 +21,7 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import BLOBS, restricting_domain
+from souverix.formatting import quote_truncated
 from souverix.v1 import node_pb2, observation_pb2
 
 
@@ -107,7 +108,8 @@ def check_digest(digest: str, field: str) -> None:
     """Raises `InvalidField` for `field` unless `digest` is a well-formed SHA-256 digest."""
     if not DIGEST_PATTERN.fullmatch(digest):
         raise InvalidField(
-            field, f"{digest[:80]!r} is not a valid digest; expected sha256: followed by 64 hexadecimal digits"
+            field,
+            f"{quote_truncated(digest)} is not a valid digest; expected sha256: followed by 64 hexadecimal digits",
         )
 
 

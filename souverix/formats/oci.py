@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from souverix.formatting import quote_truncated
+
 INDEX = "application/vnd.oci.image.index.v1+json"
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 
@@ -244,7 +246,7 @@ def _parse_descriptor(table: object) -> Descriptor:
         raise InvalidImage("a descriptor is not a JSON object")
     digest, size_bytes = _get_field(table, "digest", str), _get_field(table, "size", int)
     if not _DIGEST.fullmatch(digest):
-        raise InvalidImage(f"{digest[:80]!r} is not a SHA-256 digest")
+        raise InvalidImage(f"{quote_truncated(digest)} is not a SHA-256 digest")
     if not 0 <= size_bytes < 2**63:
         raise InvalidImage(f"the size of {digest} is out of range")
     annotations = _get_field(table, "annotations", dict, {})

@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
+from souverix.formatting import quote_truncated
 from souverix.payloads.errors import InsufficientSpace, PayloadCorrupt, PayloadNotFound
 from souverix.trust.durable_files import sync_directory
 
@@ -79,7 +80,9 @@ def is_digest(text: str) -> bool:
 def payload_file_name(digest: str) -> str:
     """Returns a payload's file name. Raises `PayloadNotFound` if the digest is malformed."""
     if not is_digest(digest):
-        raise PayloadNotFound(f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits")
+        raise PayloadNotFound(
+            f"invalid digest {quote_truncated(digest)}: expected sha256: followed by 64 hexadecimal digits"
+        )
     return digest.removeprefix("sha256:")
 
 

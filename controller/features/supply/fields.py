@@ -16,6 +16,7 @@ from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
 from controller.rpc.blobs import check_digest
 from federation.errors import InvalidField, InvalidWrite
+from souverix.formatting import quote_truncated
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
 from souverix.trust.documents import sha256_digest
@@ -77,7 +78,8 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     if spec.purl and read_purl(spec.purl) is None:
         raise InvalidField(
             "spec.purl",
-            f"{spec.purl[:80]!r} is not a valid package URL; expected a value such as pkg:deb/debian/openssl@3.0.11-1",
+            f"{quote_truncated(spec.purl)} is not a valid package URL; "
+            "expected a value such as pkg:deb/debian/openssl@3.0.11-1",
         )
     if spec.HasField("sbom"):
         _check_sbom(spec.sbom, "spec.sbom")
@@ -239,7 +241,7 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
         )
     for index, file in enumerate(measurements.files):
         if not file.name.startswith("/"):
-            problem = f"{file.name[:80]!r} is not an absolute path on the node"
+            problem = f"{quote_truncated(file.name)} is not an absolute path on the node"
             raise InvalidField(f"{field}.files[{index}].name", problem)
         check_digest(file.digest, f"{field}.files[{index}].digest")
     for index, register in enumerate(measurements.registers):

@@ -7,6 +7,7 @@ import base64
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import action_pb2
+from souverix.formatting import quote_truncated
 from souverix.node.errors import CommandRejected
 from souverix.node.storage.configuration import check_document
 from souverix.node.updates.declaration import is_component_name
@@ -60,12 +61,12 @@ def _check_names(request: action_pb2.ResolvedConfig) -> None:
             )
     for name, component in request.components.items():
         if not is_component_name(name):
-            raise CommandRejected(f"{name[:80]!r} is not a valid component name")
+            raise CommandRejected(f"{quote_truncated(name)} is not a valid component name")
         content = component.release.content
         digests = filter(None, (component.payload_digest, component.release.digest, content.image_id))
         for digest in (*digests, *(payload.digest for payload in content.payloads)):
             if not is_digest(digest):
-                raise CommandRejected(f"{digest[:80]!r} is not a valid payload digest")
+                raise CommandRejected(f"{quote_truncated(digest)} is not a valid payload digest")
 
 
 def _to_canonical_json(document: Struct) -> str:

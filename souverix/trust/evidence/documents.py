@@ -12,6 +12,8 @@ import json
 import re
 from typing import Any, Final, NoReturn
 
+from souverix.formatting import quote_truncated
+
 #: An operating system's SBOM is seven levels deep, and a provenance statement slightly deeper.
 MAX_DEPTH: Final = 32
 
@@ -98,7 +100,7 @@ def _build_unique_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(members) < len(pairs):
         names = [name for name, _ in pairs]
         duplicate = next(name for name in names if names.count(name) > 1)
-        raise BadDocument("DOCUMENT_AMBIGUOUS", f"duplicate key {duplicate[:80]!r} in a JSON object")
+        raise BadDocument("DOCUMENT_AMBIGUOUS", f"duplicate key {quote_truncated(duplicate)} in a JSON object")
     return members
 
 

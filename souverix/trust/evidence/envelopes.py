@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from souverix.formatting import quote_truncated
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.trust.evidence.keys import PublicKey, is_signed
 
@@ -159,7 +160,8 @@ def read_statement(envelope: Envelope) -> Statement:
         return _simple_signing_statement(envelope.payload)
     if envelope.payload_type != PAYLOAD_TYPE:
         raise BadDocument(
-            "STATEMENT_UNKNOWN", f"unsupported payload type {envelope.payload_type[:80]!r}: expected {PAYLOAD_TYPE}"
+            "STATEMENT_UNKNOWN",
+            f"unsupported payload type {quote_truncated(envelope.payload_type)}: expected {PAYLOAD_TYPE}",
         )
     return parse_statement(envelope.payload)
 

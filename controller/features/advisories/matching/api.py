@@ -40,6 +40,7 @@ from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import select_nodes
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
+from souverix.formatting import quote_truncated
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
 #: Maximum number of concurrent queries. More would only contend for the GIL and exhaust the shared thread pool.
@@ -108,7 +109,8 @@ class VulnerabilityQueries(ServicePart):
         if not _ID_PATTERN.fullmatch(vulnerability_id := request.vulnerability):
             raise InvalidField(
                 "vulnerability",
-                f"{vulnerability_id[:80]!r} is not a valid vulnerability ID; expected an ID such as CVE-2021-44228",
+                f"{quote_truncated(vulnerability_id)} is not a valid vulnerability ID; "
+                "expected an ID such as CVE-2021-44228",
             )
         page, domains = parse_page(request), DomainScope(self._replica, request).domains()
         async with self._query_slots:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from controller.features.advisories.osv.ecosystems import PackageKey, ReleaseStream, normalized_key, parse_ecosystem
 from controller.features.advisories.osv.severity import SeverityRating, rate_severity
+from souverix.formatting import quote_truncated
 
 #: Maximum record size. Distribution kernel advisories list every build of every flavour, and reach megabytes.
 MAX_ADVISORY_BYTES: Final = 32 * 2**20
@@ -99,11 +100,11 @@ def read_advisory(content: bytes) -> Advisory:
     id_ = _get_field(record, "id", str)
     if not _ID_PATTERN.fullmatch(id_):
         raise InvalidAdvisory(
-            f"id: {id_[:40]!r} is not a valid advisory ID; expected an ID such as 'GHSA-jfh8-c2jp-5v3q'"
+            f"id: {quote_truncated(id_)} is not a valid advisory ID; expected an ID such as 'GHSA-jfh8-c2jp-5v3q'"
         )
     schema = _get_field(record, "schema_version", str)
     if schema.partition(".")[0] not in ("", "1"):
-        raise InvalidAdvisory(f"schema_version: {schema[:40]!r} is not supported; expected 1.x")
+        raise InvalidAdvisory(f"schema_version: {quote_truncated(schema)} is not supported; expected 1.x")
     entries = _parse_entries(record)
     if id_.startswith(("ALSA-", "ALBA-", "ALEA-")):
         is_security_fix = id_.startswith("ALSA-") or b"CVE-" in content
@@ -204,7 +205,9 @@ def _parse_range(range_: dict[str, Any]) -> OsvRange:
     for event in _get_list(range_, "events", dict):
         for kind, version in event.items():
             if kind not in _RANGE_EVENT_TYPES:
-                raise InvalidAdvisory(f"events: {kind[:40]!r} is not one of {', '.join(sorted(_RANGE_EVENT_TYPES))}")
+                raise InvalidAdvisory(
+                    f"events: {quote_truncated(kind)} is not one of {', '.join(sorted(_RANGE_EVENT_TYPES))}"
+                )
             events.append((sys.intern(kind), _require_string(version, f"events.{kind}")))
     return OsvRange(_require_string(range_.get("type"), "ranges.type"), tuple(events))
 
@@ -245,7 +248,7 @@ def _parse_time_ms(record: dict[str, Any], name: str) -> int:
         time = time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except (ValueError, OverflowError) as error:
         raise InvalidAdvisory(
-            f"{name}: {text[:40]!r} is not a valid timestamp; expected a value such as '2026-01-01T00:00:00Z'"
+            f"{name}: {quote_truncated(text)} is not a valid timestamp; expected a value such as '2026-01-01T00:00:00Z'"
         ) from error
     # The Go database uses year 1 for unset timestamps.
     return max(0, int(time.timestamp()) * 1000 + time.microsecond // 1000)

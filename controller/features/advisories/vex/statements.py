@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from controller.features.advisories.vex.products import Product, ProductIdentity, all_of, any_of
 from controller.features.supply.sboms.component import SbomComponent
+from souverix.formatting import quote_truncated
 from souverix.trust.evidence.documents import BadDocument
 
 T = TypeVar("T")
@@ -72,7 +73,7 @@ def get_field(parent: Json, name: str, kind: type[T]) -> T:
     if value is None:
         return kind()
     if not isinstance(value, kind):
-        raise build_malformed_error(f"{name!r} has the wrong type: {str(value)[:80]}")
+        raise build_malformed_error(f"{name!r} has the wrong type: {quote_truncated(value)}")
     return value
 
 
@@ -92,7 +93,7 @@ def normalize_ids(name: str, aliases: Iterable[str]) -> frozenset[str]:
     if name and ids[0].startswith("CVE-"):
         return frozenset(ids[:1])
     if len(ids) > MAX_IDS:
-        raise build_malformed_error(f"vulnerability {ids[0][:80]} has more than {MAX_IDS} IDs")
+        raise build_malformed_error(f"vulnerability {quote_truncated(ids[0])} has more than {MAX_IDS} IDs")
     return frozenset(ids)
 
 
@@ -105,7 +106,7 @@ def get_first_time_ms(*fields: tuple[Json, str]) -> int:
     try:
         time = datetime.fromisoformat(text.upper())
     except ValueError as error:
-        problem = f"{text[:80]!r} is not a valid timestamp" if text else f"{fields[-1][1]!r} is missing"
+        problem = f"{quote_truncated(text)} is not a valid timestamp" if text else f"{fields[-1][1]!r} is missing"
         raise build_malformed_error(f"{problem}; timestamps are required to determine the latest statement") from error
     return int(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000)
 
@@ -113,7 +114,7 @@ def get_first_time_ms(*fields: tuple[Json, str]) -> int:
 def is_suppressing(status: str, statuses: dict[str, bool]) -> bool:
     """Returns whether `status` suppresses findings. Raises `BadDocument` if it is not in `statuses`."""
     if status not in statuses:
-        raise build_malformed_error(f"status {status[:80]!r} is not one of {', '.join(statuses)}")
+        raise build_malformed_error(f"status {quote_truncated(status)} is not one of {', '.join(statuses)}")
     return statuses[status]
 
 

@@ -31,6 +31,7 @@ from controller.rpc.services import ServicePart
 from controller.sync.content.stored_sboms import find_declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
+from souverix.formatting import quote_truncated
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2
 
@@ -100,7 +101,7 @@ class SbomQueries(ServicePart):
         versions = sbom_history(lineage, request.component)
         if request.component and not versions:
             raise InvalidWrite(
-                f"component {request.component[:80]!r} is not in the SBOM history of {subject}",
+                f"component {quote_truncated(request.component)} is not in the SBOM history of {subject}",
                 field="component",
                 subject=subject,
             )

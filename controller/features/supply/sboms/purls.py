@@ -23,6 +23,7 @@ from controller.features.supply.sboms.version_ranges import (
     parse_range,
 )
 from controller.features.supply.sboms.version_schemes import SCHEMES
+from souverix.formatting import quote_truncated
 
 #: Maximum length of a package URL.
 MAX_PURL_BYTES: Final = 1024
@@ -170,12 +171,14 @@ def read_range(text: str, package: Package) -> VersionRange:
         scheme_name, _, constraints = text[len("vers:") :].lower().partition("/")
         constraints, parse = text[len(text) - len(constraints) :], parse_constraints
         if not scheme_name or not constraints:
-            raise InvalidRange(f"{text[:80]!r} is not a valid vers URI; expected a value such as 'vers:deb/<1.2.3'")
+            raise InvalidRange(
+                f"{quote_truncated(text)} is not a valid vers URI; expected a value such as 'vers:deb/<1.2.3'"
+            )
     if constraints in ("", "*"):
         return every_version(scheme)
     if scheme_name != package.type:
         raise InvalidRange(
-            f"{text[:80]!r} uses {scheme_name} versions, but {package.purl()} uses {package.type} versions"
+            f"{quote_truncated(text)} uses {scheme_name} versions, but {package.purl()} uses {package.type} versions"
         )
     if scheme is None:
         return one_version(constraints.removeprefix("="), None)

@@ -21,6 +21,7 @@ from controller.features.supply.sboms.version_ranges import InRange, InvalidRang
 from controller.features.supply.sboms.version_schemes import SCHEMES
 from controller.fleet.twin.fields import check_text
 from federation.errors import InvalidField, InvalidWrite
+from souverix.formatting import quote_truncated
 
 #: A name with an optional namespace: "openssl", "@babel/core" or "org.apache.logging.log4j:log4j-core".
 _PLAIN_NAME: Final = re.compile(r"(?!pkg:)(?:(@?[\w.+~/-]+)[/:])?(\w[\w.+~-]*)", re.ASCII)
@@ -71,7 +72,7 @@ def parse_package_query(package: str, version_range: str) -> PackageQuery:
 def _parse_package(text: str) -> Purl:
     if len(text) <= MAX_PURL_BYTES and (plain := _PLAIN_NAME.fullmatch(text.lower())):
         return Purl(Package("", plain[1] or "", plain[2]), "")
-    purl, quoted_text = read_purl(text), repr(text[:80])
+    purl, quoted_text = read_purl(text), quote_truncated(text)
     if purl is None:
         raise InvalidField(
             "purl",
@@ -101,6 +102,6 @@ def _parse_range_for_all_types(text: str) -> Mapping[str, VersionRange]:
             ranges[type_] = read_range(text, Package(type_, "", "package"))
     if ranges.keys() <= {""}:
         raise InvalidRange(
-            f"{text[:80]!r} is not a valid range for any package type; expected a range such as '<1.2.3'"
+            f"{quote_truncated(text)} is not a valid range for any package type; expected a range such as '<1.2.3'"
         )
     return ranges

@@ -27,6 +27,7 @@ from controller.features.supply.sboms.distributions import matches_os_name, pars
 from controller.features.supply.sboms.kernels import RUNNING_KERNEL, resolve_kernels
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, Purl, read_purl, unidentified_package, with_epoch
 from controller.fleet.supply import content_access
+from souverix.formatting import quote_truncated
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.trust.evidence.sbom_formats import reject_unsupported_format
@@ -290,7 +291,8 @@ def read_sbom(data: bytes) -> Sbom:
     spec_version = document.get("specVersion")
     if not isinstance(spec_version, str) or spec_version not in SPEC_VERSIONS:
         raise BadDocument(
-            "SBOM_VERSION_UNKNOWN", f"specVersion {str(spec_version)[:20]!r} is not one of {', '.join(SPEC_VERSIONS)}"
+            "SBOM_VERSION_UNKNOWN",
+            f"specVersion {quote_truncated(str(spec_version))} is not one of {', '.join(SPEC_VERSIONS)}",
         )
     _check_list_lengths(document)
     _validate(document, spec_version)

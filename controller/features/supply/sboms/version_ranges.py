@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from controller.features.supply.sboms.version_schemes import VersionScheme
+from souverix.formatting import quote_truncated
 
 #: Maximum number of constraints in a range.
 MAX_CONSTRAINTS: Final = 64
@@ -204,7 +205,7 @@ class _RangeParser:
         """Parses one VERS constraint: an optional comparator, and a version that may be percent-encoded."""
         match = _CONSTRAINT.fullmatch(text)
         if match is None or (match[1] or "=") not in _COMPARISONS:
-            raise InvalidRange(f"{text[:80]!r} is not a valid constraint; expected a value such as '<1.2.3'")
+            raise InvalidRange(f"{quote_truncated(text)} is not a valid constraint; expected a value such as '<1.2.3'")
         comparator, version = match[1] or "=", unquote(match[2])
         if self._notation.partial and _is_partial(version) and comparator in ("<", ">="):
             version = _format_version(_parse_numbers(version))
@@ -218,7 +219,8 @@ class _RangeParser:
             if not comma:
                 if not low or high or (opening, closing) != ("[", "]"):
                     raise InvalidRange(
-                        f"{match[0][:80]!r} is not a valid interval; expected a value such as '[1.0,2.0)' or '[1.5]'"
+                        f"{quote_truncated(match[0])} is not a valid interval; "
+                        "expected a value such as '[1.0,2.0)' or '[1.5]'"
                     )
                 yield (self._parse_bound("=", low),)
             else:
@@ -235,7 +237,8 @@ class _RangeParser:
             position = separator.end()
         if text[position:].strip():
             raise InvalidRange(
-                f"{text[position:].strip()[:80]!r} is not a valid interval; expected a value such as '[1.0,2.0)'"
+                f"{quote_truncated(text[position:].strip())} is not a valid interval; "
+                "expected a value such as '[1.0,2.0)'"
             )
 
     def parse_conjunction(self, text: str) -> Conjunction:
@@ -250,7 +253,7 @@ class _RangeParser:
             match = _CONSTRAINT.match(text, position)
             if match is None:
                 raise InvalidRange(
-                    f"{text[position:][:80]!r} is not a valid constraint; expected a value such as '<1.2.3'"
+                    f"{quote_truncated(text[position:])} is not a valid constraint; expected a value such as '<1.2.3'"
                 )
             bounds.extend(self._expand_operator(match[1] or "", match[2]))
             position = match.end()
@@ -258,11 +261,11 @@ class _RangeParser:
                 break
             separator = _SEPARATOR.match(text, position)
             if separator is None:
-                raise InvalidRange(f"unexpected {text[position:][:80]!r} after a constraint")
+                raise InvalidRange(f"unexpected {quote_truncated(text[position:])} after a constraint")
             position = separator.end()
         if self._notation.bare and _BARE_VERSION.fullmatch(text):
             raise InvalidRange(
-                f"{text[:80]!r} without an operator is ambiguous for {self._scheme.name}; use "
+                f"{quote_truncated(text)} without an operator is ambiguous for {self._scheme.name}; use "
                 f"{self._notation.bare.format(text[:80])}"
             )
         return _require_satisfiable(tuple(bounds))
@@ -277,7 +280,7 @@ class _RangeParser:
         if series is not None and notation.wildcards:
             if comparator != "=":
                 raise InvalidRange(
-                    f"{(operator + text)[:80]!r} combines an operator with a wildcard; specify a full version"
+                    f"{quote_truncated(operator + text)} combines an operator with a wildcard; specify a full version"
                 )
             low = series[1] + ("" if notation.partial else notation.lowest)
             return self._series_bounds(low, len(series[1].split(".")))
@@ -290,7 +293,9 @@ class _RangeParser:
             if comparator == "=":
                 return self._series_bounds(text, len(numbers))
             if comparator == "!=":
-                raise InvalidRange(f"{(operator + text)[:80]!r} excludes a partial version; specify a full version")
+                raise InvalidRange(
+                    f"{quote_truncated(operator + text)} excludes a partial version; specify a full version"
+                )
             if comparator == "<=":
                 return self._inclusive_upper_bound(text)
             if comparator == ">":
@@ -318,7 +323,7 @@ class _RangeParser:
         try:
             return Constraint(comparator, self._scheme.key(version), version)
         except ValueError as error:
-            raise InvalidRange(f"{version[:80]!r} is not a valid {self._scheme.name} version") from error
+            raise InvalidRange(f"{quote_truncated(version)} is not a valid {self._scheme.name} version") from error
 
 
 def _require_satisfiable(bounds: Conjunction) -> Conjunction:
