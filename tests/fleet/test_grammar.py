@@ -159,6 +159,7 @@ def test_every_kind_can_be_edited_labeled_and_waited_for(fleet: Fleet, resource:
 def test_wait_rejects_a_mistyped_condition(fleet: Fleet) -> None:
     fleet.root.ctl("create node edge-7")
     fleet.root.ctl("wait node edge-7 --for mode=LIFE", code=ExitCode.USAGE)
+    fleet.root.ctl("wait node unseen --for mode=LIFE", code=ExitCode.USAGE)
     for condition in ("state=DONE", "status=COMPLETED", "COMPLETED"):
         fleet.root.ctl("wait rollout global/none --for", condition, code=ExitCode.USAGE)
 

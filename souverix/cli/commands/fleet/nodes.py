@@ -267,9 +267,13 @@ def _check_wait_conditions(client: Client, name: str, filters: Sequence[str]) ->
 
     Returns the reason to keep waiting, or an empty string if the node matches. Raises `ApiError`.
     """
+    conditions = [*(f"({condition})" for condition in filters), f'id = "{name.removeprefix("nodes/")}"']
+    request = node_pb2.ListNodesRequest(filter=" AND ".join(conditions), read_mask=PLACEMENT_MASK)
     try:
-        node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT_MASK)).node
+        request.domain = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT_MASK)).node.domain
     except ApiError as error:
+        if filters and error.code is StatusCode.NOT_FOUND:
+            _validate_filter(client, request)
         # The error includes a domain only if the node was deleted. Otherwise the node may exist in a domain that this
         # controller cannot see.
         if error.code is StatusCode.NOT_FOUND and "domain" not in error.metadata:
@@ -277,11 +281,16 @@ def _check_wait_conditions(client: Client, name: str, filters: Sequence[str]) ->
         raise
     if not filters:
         return ""
-    conditions = " AND ".join(f"({condition})" for condition in filters)
-    request = node_pb2.ListNodesRequest(
-        domain=node.domain, filter=f'{conditions} AND id = "{node.id}"', read_mask=PLACEMENT_MASK
-    )
     return "" if client.fetch_all(request).nodes else f"the node does not match {', '.join(filters)}"
+
+
+def _validate_filter(client: Client, request: node_pb2.ListNodesRequest) -> None:
+    """Raises `ApiError` if a filter is invalid. Other errors are ignored, as not every user may list all domains."""
+    try:
+        client.call(request)
+    except ApiError as error:
+        if error.code is StatusCode.INVALID_ARGUMENT:
+            raise
 
 
 add_wait(
