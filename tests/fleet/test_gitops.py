@@ -161,3 +161,14 @@ def test_diff_verifies_a_new_artifact(sites: Sites, is_signed: bool) -> None:
     assert ("plan: updates 1 node" in combined) is is_signed
     sites.ctl("apply --yes -f", file)
     assert plan() == combined
+
+
+def test_policies_show_a_pause_that_a_changed_release_causes(fleet: Fleet) -> None:
+    root = fleet.root
+    root.ctl("create node offline")
+    root.ctl("create policy global/sip --version sip=2.0 --wave 10% --yes")
+    file = fleet.directory / "artifact.yaml"
+    file.write_text(yaml.safe_dump({"artifact": {"name": "global/sip-2", "spec": RELEASE}}))
+    assert "paused" not in root.ctl("get policies").out
+
+    assert "paused" in root.watch("get policies", meanwhile=lambda: root.ctl("apply --yes -f", file))

@@ -69,12 +69,15 @@ from souverix.v1 import advice_pb2, policy_pb2
 #: Maximum number of hypothetical policies in a preview. Merging them blocks the event loop.
 MAX_ASSUMED_POLICIES = 256
 
+#: The collections that determine a release's digest. A changed digest pauses a revision that is not stable yet.
+_RELEASE_COLLECTIONS = ("artifacts", "releases")
+
 
 class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     """Implements PolicyService on one replica."""
 
     kind = POLICY
-    input_collections = HISTORY_COLLECTIONS
+    input_collections = (*HISTORY_COLLECTIONS, *_RELEASE_COLLECTIONS)
 
     def __init__(
         self, replica: Replica, find_payload: FindPayload, get_verifier: Callable[[], ArtifactVerifier]
@@ -95,7 +98,17 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     def find_dependents(self, keys: Sequence[Key]) -> Iterator[tuple[str, str]]:
         """Yields the policies whose revision status depends on any of `keys`, such as an approval or a pause."""
         policies = [(owner, self.kind.subject(policy)) for owner, policy in filter(None, map(get_policy_for_key, keys))]
+        release_domains = {key.domain for key in keys if key.subject.partition("/")[0] in _RELEASE_COLLECTIONS}
+        for domain in sorted(release_domains):
+            policies += self._iter_unstable_policies(domain)
         return (policy for policy in policies if self.kind.exists(self._state, *policy))
+
+    def _iter_unstable_policies(self, root: str) -> Iterator[tuple[str, str]]:
+        for domain in self._state.authority.list_subtree(root):
+            for subject in self._state.iter_subjects(domain, self.kind.collection):
+                current = read_policy_history(self._state, domain, subject.partition("/")[2]).current
+                if current and not current.is_stable:
+                    yield domain, subject
 
     def restrict(self, resource: policy_pb2.Policy, caller: Caller) -> policy_pb2.Policy | None:
         """Hides an ancestor's policy that the caller does not inherit, and what an inherited one says about others."""

@@ -26,7 +26,7 @@ def add_revisions(policy: policy_pb2.Policy, state_view: StateView, history: Pol
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
     elif current:
-        policy.paused = current.is_paused
+        policy.paused = current.is_paused or bool(why_release_changed(state_view, current))
 
 
 def build_revision_message(
