@@ -92,7 +92,7 @@ def prune_blockers(components: Set[str], other_policies: Iterable[tuple[str, Set
     """Returns the policies that must finish rolling out before a policy can be pruned.
 
     `components` are the components of the policy to prune. `other_policies` lists (name, components, is_complete) for
-    the remaining policies in its domain. Waiting ensures that nodes receive a replacement policy before the old policy
+    the remaining policies for its nodes. Waiting ensures that nodes receive a replacement policy before the old policy
     is deleted.
     """
     return sorted(

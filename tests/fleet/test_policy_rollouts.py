@@ -279,6 +279,24 @@ def test_pruning_two_policies_does_not_activate_the_lower_priority_policy(
     assert write_times(nodes) == before
 
 
+@pytest.mark.parametrize(("is_enforced", "lower", "higher"), [(False, "global", "cell"), (True, "cell", "global")])
+def test_prunes_are_ordered_across_domains(fleet: Fleet, is_enforced: bool, lower: str, higher: str) -> None:
+    repository = Repository(fleet)
+    repository.ctl("create domain cell --parent global")
+    for domain, strategy in ((lower, {"needsApproval": True}), (higher, None)):
+        repository.commit({"domain": domain}, enforced=is_enforced, strategy=strategy)
+        repository.replace("global/sip", f"{domain}/sip")
+        repository.ctl("apply --yes -f", repository.file)
+    repository.ctl(f"rollout approve {lower}/sip", user=fleet.add_user("anna", "domain-admin"))
+    fleet.advance(seconds=5)
+
+    repository.commit({}, "unrelated", components=None, strategy=None)
+
+    for _ in range(2):
+        assert f"waiting to prune until {lower}/sip is complete" in repository.diff()
+        assert f"{higher}/sip: waiting to prune until {lower}/sip is complete" in repository.apply().err
+
+
 def test_a_patch_of_a_disconnected_zone_is_obsolete_if_upstream_was_ahead(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.ctl("create policy global/sip --version sip=1.0")

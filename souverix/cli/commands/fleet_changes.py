@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -32,7 +33,7 @@ from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.field_paths import changed_fields, encode_fields, leaf_values
 from souverix.manual_changes import MANUAL_DELETION_KEY, OWNER_LABEL, describe_changes, find_overwritten, paths_overlap
 from souverix.trust.secret_values import PREFIX
-from souverix.v1 import apply_pb2, policy_pb2
+from souverix.v1 import apply_pb2, domain_pb2, policy_pb2
 
 
 @dataclass(frozen=True)
@@ -226,7 +227,7 @@ def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaratio
         # Domains are listed parents first, but must be deleted children first.
         resources = list(reversed(list_resources(session, kind, filter=owner_filter)))
         if kind is POLICIES:
-            resources.sort(key=precedence_key)
+            resources.sort(key=partial(precedence_key, depths=fetch_domain_depths(session)))
         changes += [
             ResourceChange(kind, resource, None)
             for resource in resources
@@ -235,9 +236,17 @@ def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaratio
     return changes
 
 
-def precedence_key(policy: policy_pb2.Policy) -> tuple[bool, int, str]:
-    """Returns a key that sorts the policies of one domain from the lowest precedence to the highest."""
-    return policy.spec.enforced, policy.spec.priority, policy.id
+def fetch_domain_depths(session: Session, domain: str = "") -> dict[str, int]:
+    """Returns the depth of a domain and its ancestors and descendants, or of all domains. Raises ApiError."""
+    request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True)
+    domains = session.connection.fetch_all(request).domains
+    return {domain_id: depth for listed in domains for depth, domain_id in enumerate(listed.path)}
+
+
+def precedence_key(policy: policy_pb2.Policy, depths: Mapping[str, int]) -> tuple[bool, int, int, str]:
+    """Returns a key that sorts policies from the lowest precedence to the highest, given their domains' depths."""
+    depth = depths.get(policy.domain, 0)
+    return policy.spec.enforced, -depth if policy.spec.enforced else depth, policy.spec.priority, policy.id
 
 
 def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) -> int | None:

@@ -108,7 +108,7 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     souverix/owner label. --prune deletes only that owner's resources, and files with a different owner cannot change
     them.
 
-    A policy is pruned only after the other policies in its domain that declare the same components have finished
+    A policy is pruned only after the other policies for its nodes that declare the same components have finished
     rolling out. The command does not wait for rollouts or deferred prunes, and they do not affect its exit code.
 
     A write or prune that would overwrite a manual change or an open conflict is refused. The other changes are applied,

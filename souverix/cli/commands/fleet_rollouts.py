@@ -7,16 +7,16 @@ Souverix.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from souverix.cli.commands.declarations import Declaration
+from souverix.cli.commands.declarations import Declaration, get_owner
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.fleet_changes import ResourceChange, precedence_key
+from souverix.cli.commands.fleet_changes import ResourceChange, fetch_domain_depths, precedence_key
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
-from souverix.client.rollouts import prune_blockers
+from souverix.client.rollouts import is_job, prune_blockers
 from souverix.v1 import artifact_pb2, policy_pb2, rollout_pb2
 
 
@@ -39,12 +39,7 @@ def preview_policy_change(
         if earlier_change.kind is POLICIES and not earlier_change.blocker
     }
     for name in sorted(set(blockers) - {earlier_change.name for earlier_change in earlier_changes}):
-        try:
-            _, preceding_policies[name] = POLICIES.fetch(session, name)
-        except ApiError as error:
-            if error.code is not StatusCode.NOT_FOUND:
-                raise
-            preceding_policies[name] = None
+        preceding_policies[name] = _find_policy(session, name)
     request = policy_pb2.PreviewPolicyRequest(
         name=change.name, spec=change.after and change.after.spec, thorough=thorough
     )
@@ -88,23 +83,22 @@ def find_prune_blockers(
     if change.kind is not POLICIES or change.after is not None:
         return []
     domain, components = change.before.domain, _fetch_active_components(session, change.before)
-    prefix = f"domains/{domain}/policies/"
-    edits = [other for other in pending_changes if other.name.startswith(prefix)]
-    # A constraints-only policy is deleted last, because any pending policy in its domain could be its replacement.
+    depths = fetch_domain_depths(session, domain) or {domain: 0}  # The path is unknown before the first sync.
+    edits = [other for other in pending_changes if other.kind is POLICIES and _get_domain(other.name) in depths]
+    # A constraints-only policy is deleted last, because any pending policy for its nodes could be its replacement.
     if not components:
         return sorted(edit.name for edit in edits if edit.after is not None)
     # Deleted policies are included, because their values remain on nodes until the deletion has rolled out.
-    request = rollout_pb2.ListRolloutsRequest(domain=domain)
     components_by_rollout: dict[str, set[str]] = {
-        rollout.name: _fetch_historical_components(session, rollout.name)
-        for rollout in session.connection.fetch_all(request).rollouts
-        if rollout.name.startswith(prefix) and not rollout.complete
+        name: _fetch_historical_components(session, name)
+        for name in _iter_incomplete_policies(session, domain, depths)
+        if _get_domain(name) == domain or not _has_other_owner(session, name, get_owner(change.before))
     }
     for edit in edits:
         if edit.after is not None:
             before = edit.before.spec.components if edit.before else ()
             components_by_rollout.setdefault(edit.name, set()).update(before, edit.after.spec.components)
-        elif precedence_key(edit.before) < precedence_key(change.before):
+        elif precedence_key(edit.before, depths) < precedence_key(change.before, depths):
             # Delete the lower-precedence policy first. Otherwise its values would take effect when this policy is
             # deleted.
             components_by_rollout.setdefault(edit.name, set()).update(edit.before.spec.components)
@@ -113,6 +107,39 @@ def find_prune_blockers(
     return prune_blockers(
         components, ((name, policy_components, False) for name, policy_components in components_by_rollout.items())
     )
+
+
+def _get_domain(policy: str) -> str:
+    return policy.split("/")[1]
+
+
+def _iter_incomplete_policies(session: Session, domain: str, depths: Mapping[str, int]) -> Iterator[str]:
+    """Yields the policies that are rolling out in a domain's subtree, and in the ancestors that the user can read."""
+    ancestors = [other for other, depth in depths.items() if depth < depths[domain]]
+    for scope in (domain, *ancestors):
+        request = rollout_pb2.ListRolloutsRequest(domain=scope, include_subtree=scope == domain)
+        try:
+            rollouts = session.connection.fetch_all(request).rollouts
+        except ApiError as error:
+            if scope == domain or error.code not in (StatusCode.PERMISSION_DENIED, StatusCode.NOT_FOUND):
+                raise
+        else:
+            yield from (rollout.name for rollout in rollouts if not (rollout.complete or is_job(rollout)))
+
+
+def _has_other_owner(session: Session, name: str, owner: str) -> bool:
+    """Returns whether a policy is known not to come from `owner`'s files. A deleted policy's owner is unknown."""
+    policy = _find_policy(session, name)
+    return policy is not None and get_owner(policy) != owner
+
+
+def _find_policy(session: Session, name: str) -> policy_pb2.Policy | None:
+    try:
+        return session.connection.call(policy_pb2.GetPolicyRequest(name=name)).policy
+    except ApiError as error:
+        if error.code is not StatusCode.NOT_FOUND:
+            raise
+        return None
 
 
 def find_unfinished_rollouts(
