@@ -10,6 +10,7 @@ instance reads after any failure:
 | another instance's, and changing | that instance is active        | stand by               |
 | another instance's, unchanged    | that instance has stopped      | fence it and take over |
 
+A heartbeat changes only while the feeds make progress, so an instance that has lost its controller counts as stopped.
 Heartbeats only prevent two instances from fencing each other repeatedly. Correctness relies on Kafka's fencing alone.
 """
 
@@ -18,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -161,7 +161,7 @@ class Exporter:
             if not heartbeat or heartbeat["instance"] == self._instance_id:
                 return
             if heartbeat == previous:
-                _log.warning("instance %s has stopped; taking over", heartbeat["instance"])
+                _log.warning("instance %s has stopped exporting; taking over", heartbeat["instance"])
                 return
             if previous is None:
                 _log.warning("replaced by instance %s; standing by", heartbeat["instance"])
@@ -177,7 +177,7 @@ class Exporter:
 
         async def send_heartbeats() -> None:
             while True:
-                heartbeat = {"instance": self._instance_id, "time_s": time.time()}
+                heartbeat = {"instance": self._instance_id, "time_s": outbox.progress_s}
                 await outbox.put((), {_HEARTBEAT: heartbeat})
                 await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 

@@ -43,6 +43,8 @@ class Outbox:
         self._source = source
         self._metrics = metrics
         self._batch = _Batch()
+        #: When a feed last added a record or confirmed that its topic is complete, in seconds since the epoch.
+        self.progress_s = time.time()
 
     async def put(self, records: Iterable[Record], checkpoints: Mapping[str, object]) -> None:
         """Adds records and checkpoints (JSON values, by name) to one transaction. Waits while the buffer is full."""
@@ -52,6 +54,7 @@ class Outbox:
         for record in records:
             batch.records.append(record)
             batch.size_bytes += record.size_bytes
+            self.progress_s = time.time()
         batch.checkpoints.update(checkpoints)
         if batch.size_bytes >= MAX_BATCH_BYTES:
             batch.full.set()
@@ -59,6 +62,7 @@ class Outbox:
     def mark_complete(self, topic: Topic, as_of_s: float) -> None:
         """Notes that the records added so far bring `topic` up to `as_of_s`. The lag drops when they are committed."""
         self._batch.as_of_s[topic] = as_of_s
+        self.progress_s = time.time()
 
     async def flush(self) -> None:
         """Waits until everything added so far has been committed."""

@@ -179,6 +179,17 @@ def test_replaced_instance_stands_by_until_the_other_stops(fleet: Fleet, kafka: 
     first.assert_mirrors_api()
 
 
+def test_standby_takes_over_from_an_instance_that_has_lost_the_controller(fleet: Fleet, kafka: MemoryKafka) -> None:
+    standby, active = (ExporterHost(fleet, kafka, fleet.root) for _ in range(2))
+
+    fleet.partition(active)
+    create_nodes(fleet.root, "edge")
+    fleet.advance(seconds=2 * TAKEOVER_AFTER_S + RECOVERY_TIME_S)
+
+    assert (standby.is_active, active.is_active) == (True, False)
+    standby.assert_mirrors_api()
+
+
 def test_instance_without_the_role_does_not_fence_a_working_one(fleet: Fleet, kafka: MemoryKafka) -> None:
     working = ExporterHost(fleet, kafka, fleet.root)
     denied = ExporterHost(fleet, kafka, fleet.root, role="viewer")
