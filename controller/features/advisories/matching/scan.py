@@ -214,7 +214,7 @@ class VulnerabilityScan:
     def gaps(self, masks: GapMasks | None = None) -> list[vulnerability_pb2.CoverageGap]:
         """Returns the coverage gaps in `masks`, or by default all gaps, sorted by descending node count."""
         gaps = [
-            vulnerability_pb2.CoverageGap(**gap._asdict(), nodes=self._count_nodes([uses]))
+            vulnerability_pb2.CoverageGap(**self._name_components(gap, uses)._asdict(), nodes=self._count_nodes([uses]))
             for gap, uses in (self._gaps if masks is None else masks).items()
         ]
         return sorted(gaps, key=lambda gap: (-gap.nodes, gap.reason))
@@ -323,6 +323,13 @@ class VulnerabilityScan:
         if self.stores is None:
             return {NO_FEEDS: np.ones(len(self.uses.rows), np.bool_)}
         return self._collect_gaps(general_gaps(self.matches, self.feeds), self.matches.uncovered)
+
+    def _name_components(self, gap: Gap, uses: BoolMask) -> Gap:
+        """In the scan of a single node, adds the components that lack an SBOM to that gap's reason."""
+        if self.uses.nodes != 1 or gap != _WITHOUT_DOCUMENT[NO_SBOM]:
+            return gap
+        names = sorted(component or "the host" for _, component in self._distinct_locations(uses))
+        return gap._replace(reason=f"{gap.reason} for {', '.join(names)}")
 
     def _collect_gaps(self, sbom_gaps: Iterable[tuple[Gap, BoolMask]], uncovered_ids: Iterable[int]) -> GapMasks:
         """Combines the gaps of whole SBOMs and of uncovered builds, omitting those that are outside this scan."""

@@ -182,6 +182,9 @@ async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_rest
         assert (found.findings[0].fixed_version, found.affected_nodes) == ("2.15.0", 0)
         assert gaps_in(await of_release("2")) == {"no SBOM": 0}
         await add_node(zone, "a")
+        await measure(zone, "a", web("2"))
+        of_node = await settled(zone.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(node_filter="id = a"))
+        assert gaps_in(of_node) == {"no SBOM for the host, web": 1}
         await measure(zone, "a", web("1"))
         await top.stop()
         await zone.stop()
