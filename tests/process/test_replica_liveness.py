@@ -80,6 +80,11 @@ def test_failures_are_reported_with_supervised_etcd(tmp_path: Path, etcd_binary:
             _expect(client, "etcd is unreachable, fault tolerance unknown")
             assert re.search(r"r2 +unknown +unknown", ctl("get", "replicas").out)
 
+            @eventually
+            def _() -> None:
+                items = client.call(attention_pb2.ListAttentionItemsRequest(domain=ROOT)).items
+                assert attention_pb2.ATTENTION_KIND_ETCD_UNAVAILABLE in {item.kind for item in items}
+
 
 def test_failures_are_reported_with_external_etcd_and_a_prefix_scoped_user(
     tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter

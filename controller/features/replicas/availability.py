@@ -8,6 +8,7 @@ one failure.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -43,6 +44,8 @@ class AvailabilityMonitor:
         #: When each replica (by ID) or endpoint (by address) was first seen down, in monotonic seconds.
         self._down_since_s: dict[str, float] = {}
         self._is_current = False
+        #: Since when every read from etcd has failed, in monotonic seconds. Infinite if the last read succeeded.
+        self._unavailable_since_s = math.inf
 
     async def run(self) -> None:
         """Keeps the signals, gauges and endpoint health up to date until cancelled."""
@@ -64,12 +67,13 @@ class AvailabilityMonitor:
                 status = await self._read()
         except (LogError, TimeoutError):
             self._is_current = False
+            self._unavailable_since_s = min(self._unavailable_since_s, time.monotonic())
             status = ListReplicasResponse(replicas=self._last_known.replicas)
             for replica in status.replicas:
                 replica.ClearField("liveness")
                 replica.ClearField("is_leader")
         else:
-            self._is_current = True
+            self._is_current, self._unavailable_since_s = True, math.inf
             self._last_known.CopyFrom(status)
         status.etcd_endpoints.extend(
             replica_pb2.EtcdEndpoint(address=address, liveness=LIVENESS_UP if health.is_up else LIVENESS_DOWN)
@@ -90,6 +94,7 @@ class AvailabilityMonitor:
             down_replicas=[replica.id for replica in status.replicas if replica.id in down],
             down_endpoints=[name for name in down if name in self._endpoints],
             fault_tolerance=status.fault_tolerance if is_known else None,
+            is_etcd_unavailable=self._directory.etcd is not None and self._unavailable_since_s <= cutoff_s,
         )
 
     def gauges(self) -> Iterator[catalogue.GaugeValue]:

@@ -80,6 +80,8 @@ class AvailabilitySignal(NamedTuple):
     down_endpoints: Sequence[str]
     #: How many more failures the controller survives; None if unknown.
     fault_tolerance: int | None
+    #: Whether etcd has no quorum, or this replica cannot reach it.
+    is_etcd_unavailable: bool
 
 
 class ProviderKeysSignal(NamedTuple):

@@ -75,6 +75,7 @@ NEXT_STEPS = {
     "writes not moved": NextStepLink("View late writes", "/domains/{id}/audit"),
     "replica down": _REPLICAS,
     "etcd member down": _REPLICAS,
+    "etcd unavailable": _REPLICAS,
     "authority mismatch": _AUTHORITY,
     "authority transfer pending": _AUTHORITY,
     "config mismatch": _AUTHORITY,

@@ -31,10 +31,20 @@ ETCD_MEMBER_DOWN = AttentionKind(
     from_log=False,
 )
 
+ETCD_UNAVAILABLE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ETCD_UNAVAILABLE,
+    weight=20,
+    title="The etcd cluster of {id} is unavailable",
+    group_title="{count} controllers have an unavailable etcd cluster in {domain}",
+    group_next_step="get replicas",
+    has_start_time=False,
+    from_log=False,
+)
+
 
 @probe()
 def probe_availability(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition for each replica that is down, and one for all failed etcd endpoints."""
+    """Yields a condition for each replica that is down, one for all failed etcd endpoints, and one for a lost quorum."""
     controller = f"controllers/{context.controller}"
     for signal in context.signals.read(AvailabilitySignal):
         tolerance = format_fault_tolerance(signal.fault_tolerance)
@@ -49,6 +59,16 @@ def probe_availability(context: ProbeContext) -> Iterator[Condition]:
                 f"decommissioned; {tolerance}",
                 "souverixctl get replicas",
                 about=f"{replica} of {context.controller}",
+            )
+        if signal.is_etcd_unavailable:
+            yield Condition(
+                ETCD_UNAVAILABLE,
+                context.domain,
+                controller,
+                Severity.CRITICAL,
+                context.now_ms,
+                "etcd has lost its quorum, or this replica cannot reach it; writes need a majority of the etcd members",
+                "souverixctl get replicas",
             )
         if signal.down_endpoints:
             yield Condition(
