@@ -20,6 +20,7 @@ from souverix.client.client import Unary
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.settings.options import Decorator, combined, option
+from souverix.v1 import reads_pb2
 
 Reply = TypeVar("Reply")
 
@@ -192,6 +193,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
     try:
         for reply in replies:
             reply_kind = reply.WhichOneof("step")
+            is_released = getattr(reply, "cause", 0) == reads_pb2.REMOVAL_CAUSE_RELEASED
             if reply_kind == "changed" and output.prints_names and hasattr(reply.changed, "name"):
                 output.name(reply.changed.name)
             elif reply_kind == "changed":
@@ -200,11 +202,12 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
                 output.name(reply.deleted)
             elif reply_kind == "deleted":
                 name = short_name(reply.deleted)
-                rows.append(["removed", *(name if index == key_indexes[-1] else "" for index in range(len(columns)))])
+                cells = [name if index == key_indexes[-1] else "" for index in range(len(columns))]
+                rows.append(["released" if is_released else "removed", *cells])
             if reply.bookmark or event != "existing" or len(rows) >= MAX_BATCH_ROWS:
                 write_rows(rows)
                 rows.clear()
-            if reply_kind == "deleted" and getattr(reply, "cause", 0):
+            if reply_kind == "deleted" and getattr(reply, "cause", 0) and not is_released:
                 cause = enum_field_name(reply, "cause").lower().replace("_", " ")
                 destination = f" to {reply.moved_to_domain}" if reply.moved_to_domain else ""
                 output.note(f"{reply.deleted}: {cause}{destination}")

@@ -471,3 +471,14 @@ def test_options_edit_and_remove_the_strategy(fleet: Fleet) -> None:
     assert strategy() == {"waves": [{"percent": 10}]}
     ctl("set policy global/sip --unset strategy")
     assert strategy() is None
+
+
+def test_a_watch_reports_a_finished_rollout_without_a_strategy_as_released(fleet: Fleet) -> None:
+    repository = Repository(fleet)
+    repository.commit({"expires": 600})
+    repository.apply()
+    repository.commit({"expires": 300}, strategy=None)
+
+    watched = fleet.root.watch("get rollouts", meanwhile=repository.apply)
+
+    assert watched.splitlines()[-1].split() == ["released", "global/sip"]

@@ -40,7 +40,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.formatting import format_count
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
-from souverix.v1 import rollout_pb2
+from souverix.v1 import reads_pb2, rollout_pb2
 
 #: Sort ranks for `active_first`. Running and new rollouts have rank 0.
 _RANKS: Final = {
@@ -95,7 +95,10 @@ class RolloutMethods(ServicePart):
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
-            yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
+            reply = to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
+            if reply.deleted and view.is_released(reply.deleted):
+                reply.cause = reads_pb2.REMOVAL_CAUSE_RELEASED
+            yield reply
 
 
 async def resolve_readable_run(
@@ -265,6 +268,12 @@ class _RolloutWatchView:
             return None
         status = build_rollout_status(self._state, run)
         return status if status is not None and _is_listed(self._state, run, status) else None
+
+    def is_released(self, item: str) -> bool:
+        """Returns whether a rollout that is no longer listed has released its change to all nodes."""
+        run = parse_run_name(item)
+        status = None if self._scope.hides(run.domain) else build_rollout_status(self._state, run)
+        return status is not None and status.complete
 
     def _name_share(self, run: DomainRun) -> Iterator[str]:
         """Yields the name of the observed share of a run's rollout, if there is one."""

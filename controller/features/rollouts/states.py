@@ -47,7 +47,10 @@ RULES: Final = (
         ROLLOUT_STATE_EXPIRED,
         "an unfinished job has reached its deadline",
         lambda now: now.is_expired,
-        lambda _: "the deadline passed before all nodes had run the job",
+        lambda _: (
+            "the deadline passed before all nodes had run the job; node counts are as of the deadline, and "
+            "`souverixctl get commands` shows later results"
+        ),
     ),
     RolloutStateRule(
         ROLLOUT_STATE_WAITING,
