@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+import time
 from datetime import datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from controller.replica.replica import Replica
 from souverix.v1 import advice_pb2, job_pb2, outage_pb2, rollout_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -313,3 +316,16 @@ def test_a_deadline_after_the_last_bundle_raises_no_alert(fleet: Fleet, island: 
     assert not fleet.root.attention("MAINTENANCE_OVERDUE")
     fleet.root.ctl("set authority island --sync manual --sync-frequency 1h")
     assert fleet.root.attention("MAINTENANCE_OVERDUE")
+
+
+def test_a_bundle_does_not_confirm_nodes_while_their_reports_are_paused(fleet: Fleet, island: Controller) -> None:
+    def get_age_s() -> float:
+        return time.time() - fleet.root.node("pump-1").last_known_time.seconds
+
+    with mock.patch.object(Replica, "is_stalled", property(lambda replica: replica.state.controller == island.id)):
+        fleet.advance(seconds=60)
+        island.send_bundle(fleet.root)
+        assert 60 <= get_age_s() < 70
+
+    island.send_bundle(fleet.root)
+    assert get_age_s() < 10

@@ -25,6 +25,7 @@ from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.twin.progress import get_report_stall_key
 from controller.nodelink.gauges import GaugePublisher
 from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness
@@ -69,6 +70,7 @@ from souverix.formats.bundle.reader import read_unverified_grant
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
 from souverix.internal.v1 import bundle_pb2
+from souverix.internal.v1.facts_pb2 import ReportStall
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 
@@ -137,6 +139,7 @@ class BundleMethods(ServicePart):
             replica, stores = self._replica, (self._blobs, self._payloads)
             if options.peer.is_parent:
                 await self._gauges.flush(replica.journal())
+                await self._record_report_stall()
             # The key must match the endorsements in the manifest, even if it changes during the export.
             export = open_exporter(replica, *stores, replica.signer.current, options, self._directory)
             async with export as exporter:
@@ -479,6 +482,15 @@ class BundleMethods(ServicePart):
             owners = await authorizer.owners_within(peer.domain, digest)
             selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return selection
+
+    async def _record_report_stall(self) -> None:
+        """Records a change in whether node reports are paused. A sync session would announce it in its heartbeats."""
+        replica, key, stall = self._replica, get_report_stall_key(self._own_domain), ReportStall()
+        if replica.is_stalled:
+            stall.since_time.FromMilliseconds(replica.nodes_observed_ms)
+        if stall != (key.read(replica.state) or ReportStall()):
+            principal = f"controller:{replica.state.controller}"
+            await replica.journal().submit(lambda proposal: proposal.write(*key, stall, principal=principal))
 
     async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
         """Audits the import of a valid volume, even if the import was interrupted."""

@@ -46,7 +46,7 @@ from controller.fleet.twin.hops import (
     recorded_link,
 )
 from controller.fleet.twin.limit_acks import LimitAcks
-from controller.fleet.twin.progress import find_last_write_ms, is_revoked
+from controller.fleet.twin.progress import cap_at_report_stall, find_last_write_ms, is_revoked
 from controller.fleet.twin.routes import Routes
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Lane
@@ -649,11 +649,12 @@ class Freshness:
         return self._last_write_ms[controller]
 
     def _compute_last_write_ms(self, controller: str) -> int:
-        state, write_ms = self._state, 0
-        hops = self._hops_to(state.authority.find_domain_served_by(controller) or "")
+        state = self._state
+        domain = state.authority.find_domain_served_by(controller) or ""
         # A bundle has all lanes in log order.
-        if not any(is_manual(state.authority, hop) for hop in hops):
-            write_ms = find_last_write_ms(state, controller, self.now_ms, _ORDERED_LANES)
+        if any(is_manual(state.authority, hop) for hop in self._hops_to(domain)):
+            return cap_at_report_stall(state, domain, find_last_write_ms(state, controller, self.now_ms))
+        write_ms = find_last_write_ms(state, controller, self.now_ms, _ORDERED_LANES)
         return write_ms or find_last_write_ms(state, controller, self.now_ms)
 
     def _get_last_report_ms(self, controller: str) -> int:

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from federation.events.aspects import REPORT_STALL
 from federation.events.clock import hlc_to_ms
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
+from souverix.internal.v1.facts_pb2 import ReportStall
 
 
 def find_last_write_ms(
@@ -42,6 +44,20 @@ def find_last_write_ms(
         (time_ms for stream, time_ms in last_write_ms.items() if stream.origin in origins),
         default=max(last_write_ms.values(), default=0),
     )
+
+
+def get_report_stall_key(domain: str) -> Key[ReportStall]:
+    """Returns the key under which a domain's controller tells the recipients of its bundles that reports are paused."""
+    return Key(domain, f"report-stalls/{domain}", REPORT_STALL)
+
+
+def cap_at_report_stall(state: FederationState, domain: str, write_ms: int) -> int:
+    """Caps the time of an air-gapped controller's newest event at the time when it stopped recording node reports."""
+    stall = get_report_stall_key(domain).read(state)
+    if stall is None or not stall.HasField("since_time"):
+        return write_ms
+    since_ms: int = stall.since_time.ToMilliseconds()
+    return max(0, min(write_ms, since_ms))
 
 
 def is_revoked(state: FederationState, controller: str) -> bool:
