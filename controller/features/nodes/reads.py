@@ -69,6 +69,7 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     AUTHORITY,
     DOMAIN_SPEC,
+    DRIFT_WAIVER,
     EXISTENCE,
     LIFECYCLE,
     LOCAL_EVENT,
@@ -79,6 +80,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import collision_key
 from federation.state.scan import StateScan
 from souverix.v1 import drift_pb2, node_pb2, reads_pb2
+from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING
 
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
 NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
@@ -520,13 +522,22 @@ class _NodeView:
         return self._state.iter_subjects(domain, "nodes")
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
-        """Returns whether a node's records or reachability may have changed, or its ID now refers to another node."""
+        """Returns whether a node's records, reachability or drift may have changed, or its ID has been reassigned."""
         return any(
             self._reachability.may_be_last_known(domain)
             or missed.find_subject_keys(domain, item)
             or missed.includes(collision_key(domain, item))
+            or self._may_have_drifted_over_time(domain, item)
             for domain in self._state.domains_of_subject.get(item, ())
         )
+
+    def _may_have_drifted_over_time(self, domain: str, item: str) -> bool:
+        """Returns whether a node's drift may stem from an expired waiver or a date limit, which cause no write."""
+        columns = self._replica.nodes.columns
+        row = columns.ids.find_row(item.removeprefix("nodes/"))
+        if row is None or columns.column("drift_state")[row] != DRIFT_STATE_DRIFTING:
+            return False
+        return bool(columns.column("has_limits")[row]) or DRIFT_WAIVER in self._state.table.peek(domain, item)
 
     def prepare(self, items: Sequence[str]) -> None:
         """Builds the nodes that are about to be shown. The read model is much faster for a batch than node by node."""

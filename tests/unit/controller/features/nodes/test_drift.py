@@ -148,6 +148,27 @@ async def test_waiver_can_be_created_and_revoked(drifting: Controller) -> None:
     assert not (await node(drifting, "old")).drift_waivers
 
 
+async def test_resumed_watch_reports_a_waiver_that_expired_meanwhile(drifting: Controller) -> None:
+    async def watch(token: str) -> tuple[dict[str, int], str]:
+        stream, states = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token=token)), {}
+        while not (reply := await stream.read()).bookmark:
+            states[reply.changed.id] = reply.changed.drift.state
+        stream.cancel()
+        return states, reply.resume_token
+
+    field, expire_time = "components.app.target_version", Timestamp(seconds=int(time.time()) + 5)
+    await drifting.stub.WaiveDrift(
+        node_pb2.WaiveDriftRequest(name="nodes/old", field=field, reason="r", expire_time=expire_time)
+    )
+    states, token = await watch("")
+    assert states["old"] == IN_SPEC
+
+    await clock.advance(seconds=10)
+
+    states, _ = await watch(token)
+    assert states == {"old": DRIFTING}
+
+
 async def test_waiver_supports_retries_and_validate_only(drifting: Controller) -> None:
     request = node_pb2.WaiveDriftRequest(
         name="nodes/old",
