@@ -534,9 +534,13 @@ def copy_write(
 def _get_link_after_move(
     proposal: Proposal, link: connectivity_pb2.LinkState, old_domain: str, new_domain: str, known_until_ms: int
 ) -> connectivity_pb2.LinkState:
-    """Returns a node's link state in its new domain, where it is offline unless the controller stays the same."""
+    """Returns a node's link state in its new domain, where it is offline unless this controller serves both domains.
+
+    An upstream controller copies only the node's published report, which lacks the gauges that the zone has held back.
+    """
     get_controllers = proposal.state.authority.controllers_on_path
-    if link.mode not in _CONNECTED_MODES or get_controllers(old_domain) == get_controllers(new_domain):
+    serving_controllers = {*get_controllers(old_domain)[:1], *get_controllers(new_domain)[:1]}
+    if link.mode not in _CONNECTED_MODES or serving_controllers <= {proposal.state.controller}:
         return link
     new_link = connectivity_pb2.LinkState()
     new_link.CopyFrom(link)

@@ -225,6 +225,23 @@ def test_a_held_gauge_follows_a_live_node_into_a_stricter_domain(fleet: Fleet, s
     assert_log_verifies(site.zone)
 
 
+def test_a_node_that_the_parent_moves_is_never_in_spec_by_an_outdated_gauge(fleet: Fleet, site: Site) -> None:
+    root = fleet.root
+    site.zone.ctl("create domain cell --parent zone")
+    limit_load(site.zone, 1, domain="cell")
+    root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)
+    fleet.advance(seconds=5)
+    assert get_load(root) == 1
+
+    root.ctl("set placement edge --domain cell")
+
+    for _ in range(50):
+        for controller in (root, site.zone):
+            assert controller.node_ids("drift.state = IN_SPEC", domain="cell") == []
+        fleet.advance(seconds=0.1)
+    assert root.node_ids("drift.state = DRIFTING AND mode = LIVE") == ["edge"]
+
+
 def test_a_node_that_the_parent_moves_keeps_its_published_gauge_until_it_reports_again(
     fleet: Fleet, site: Site
 ) -> None:
