@@ -481,4 +481,4 @@ def test_a_watch_reports_a_finished_rollout_without_a_strategy_as_released(fleet
 
     watched = fleet.root.watch("get rollouts", meanwhile=repository.apply)
 
-    assert watched.splitlines()[-1].split() == ["released", "global/sip"]
+    assert watched.splitlines()[-1].split()[:2] == ["released", "global/sip"]

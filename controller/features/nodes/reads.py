@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 from itertools import chain, compress
 from typing import Any
 
@@ -533,11 +533,17 @@ class _NodeView:
 
     def _may_have_drifted_over_time(self, domain: str, item: str) -> bool:
         """Returns whether a node's drift may stem from an expired waiver or a date limit, which cause no write."""
-        columns = self._replica.nodes.columns
-        row = columns.ids.find_row(item.removeprefix("nodes/"))
-        if row is None or columns.column("drift_state")[row] != DRIFT_STATE_DRIFTING:
+        if (has_limits := self._drifting_nodes.get(item)) is None:
             return False
-        return bool(columns.column("has_limits")[row]) or DRIFT_WAIVER in self._state.table.peek(domain, item)
+        return has_limits or DRIFT_WAIVER in self._state.table.peek(domain, item)
+
+    @cached_property
+    def _drifting_nodes(self) -> dict[str, bool]:
+        """Whether each node that was drifting when the watch resumed has value limits, by subject."""
+        columns = self._replica.nodes.columns
+        is_drifting = columns.column("drift_state") == DRIFT_STATE_DRIFTING
+        rows = np.flatnonzero(is_drifting & columns.in_domains(set(self._query.domains())))
+        return dict(zip(columns.subjects(rows), columns.column("has_limits", rows).tolist(), strict=True))
 
     def prepare(self, items: Sequence[str]) -> None:
         """Builds the nodes that are about to be shown. The read model is much faster for a batch than node by node."""

@@ -44,7 +44,7 @@ ETCD_UNAVAILABLE = AttentionKind(
 
 @probe()
 def probe_availability(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition for each replica that is down, one for all failed etcd endpoints, and one for a lost quorum."""
+    """Yields a condition for each replica that is down, one for all failed endpoints, and one for a lost quorum."""
     controller = f"controllers/{context.controller}"
     for signal in context.signals.read(AvailabilitySignal):
         tolerance = format_fault_tolerance(signal.fault_tolerance)

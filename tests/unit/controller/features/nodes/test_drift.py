@@ -12,6 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
+from tests.clock import Clock
 from tests.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
@@ -148,7 +149,7 @@ async def test_waiver_can_be_created_and_revoked(drifting: Controller) -> None:
     assert not (await node(drifting, "old")).drift_waivers
 
 
-async def test_resumed_watch_reports_a_waiver_that_expired_meanwhile(drifting: Controller) -> None:
+async def test_resumed_watch_reports_a_waiver_that_expired_meanwhile(drifting: Controller, clock: Clock) -> None:
     async def watch(token: str) -> tuple[dict[str, int], str]:
         stream, states = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token=token)), {}
         while not (reply := await stream.read()).bookmark:
