@@ -75,6 +75,10 @@ _CONNECTION_ADVICE = {
 
 _log = logging.getLogger(__name__)
 
+#: Discards librdkafka's own log. Even at level 0, it has a FATAL line for a fenced producer, which only stands by.
+_librdkafka_log = _log.getChild("librdkafka")
+_librdkafka_log.disabled = True
+
 
 def build_client_config(settings: KafkaSection) -> dict[str, Any]:
     """Returns the librdkafka properties for connecting to the brokers. Raises `OSError` for an unreadable file."""
@@ -202,7 +206,8 @@ class ConfluentConnection:
 
     def _build_config(self) -> dict[str, Any]:
         # librdkafka would log every failed connection attempt. The error callback keeps the cause instead.
-        return build_client_config(self._settings) | {"error_cb": self._errors.add, "log_level": 0}
+        reporting = {"error_cb": self._errors.add, "log_level": 0, "logger": _librdkafka_log}
+        return build_client_config(self._settings) | reporting
 
     async def _describe_topic(self, topic: Topic) -> TopicInfo:
         name = self._names[topic]
@@ -349,6 +354,8 @@ class _ConnectionErrors:
                 cause = _add_advice(cause)
             elif code == KafkaError._TIMED_OUT and self._last_cause:
                 cause = _add_advice(self._last_cause)
+            elif code == KafkaError._INCONSISTENT and self._last_cause:
+                cause = f"records were not delivered: {_add_advice(self._last_cause)}"
             elif code == KafkaError._TIMED_OUT:
                 # A listener that expects TLS or SASL just closes the connection, which the callback does not report.
                 cause = "timed out; if the brokers are healthy, check kafka.brokers, kafka.tls and kafka.sasl"

@@ -8,6 +8,7 @@ import subprocess
 import threading
 from collections.abc import AsyncGenerator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from cloudevents.core.bindings.kafka import KafkaMessage, from_binary_event
@@ -15,7 +16,8 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from souverix.export import kafka
-from souverix.export.port import KafkaFailure, Record, Topic
+from souverix.export.port import KafkaFailure, Record, Topic, TopicInfo
+from souverix.export.settings import KafkaSection
 from souverix.v1.node_pb2 import Node
 from tests.conftest import find_program
 from tests.release.kafka.exporters import STOP_TIMEOUT_S
@@ -110,7 +112,7 @@ async def test_new_instance_aborts_its_predecessors_transaction(
     assert await read_back(successor) == [("new", b"value")]
 
 
-async def test_fenced_instance_commits_nothing(connect: Connect) -> None:
+async def test_fenced_instance_commits_nothing(connect: Connect, capfd: pytest.CaptureFixture[str]) -> None:
     old, new = connect(), connect()
     await old.start_writing()
     await new.start_writing()
@@ -120,6 +122,26 @@ async def test_fenced_instance_commits_nothing(connect: Connect) -> None:
     await new.commit([record("new")])
 
     assert await read_back(new) == [("new", b"value")]
+    assert "FATAL" not in capfd.readouterr().err
+
+
+async def test_broker_failure_during_a_transaction_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kafka, "TRANSACTION_TIMEOUT_S", 4)
+    # librdkafka's built-in broker stops together with this client. It cannot describe topics.
+    broker_host = Producer({"test.mock.num.brokers": 1})
+    (broker,) = broker_host.list_topics("souverix.nodes", timeout=DEADLINE_S).brokers.values()
+    connection = kafka.ConfluentConnection(KafkaSection(brokers=(f"{broker.host}:{broker.port}",), tls=False), "test")
+    topics = dict.fromkeys(Topic, TopicInfo("id", 1, kafka.MIN_MESSAGE_BYTES))
+    monkeypatch.setattr(connection, "describe_topics", AsyncMock(return_value=topics))
+    try:
+        await connection.start_writing()
+        await connection.commit([record("first")])
+        del broker_host
+
+        with pytest.raises(KafkaFailure, match="Connection refused"):
+            await connection.commit([record("second")])
+    finally:
+        await connection.close()
 
 
 async def test_new_connection_continues_after_transaction_timeout(
