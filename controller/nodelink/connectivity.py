@@ -209,7 +209,11 @@ class ConnectivityRecorder:
         """Restates the mode of a node that this leader has heard from. Any other node gets no grace period."""
         now_s = time.monotonic()
         measured = self._table.get_measurements(node, now_s)
-        if measured is None or (not measured.linked and measured.in_sync_s is None):
+        if (
+            measured is None
+            or (not measured.linked and measured.in_sync_s is None)
+            or (measured.mode in _CONNECTED_MODES and self._awaits_reconnect_after_move(node, domain))
+        ):
             self._table.forget(node)
             self._load_node(node, domain, 0.0)
             return
@@ -228,6 +232,11 @@ class ConnectivityRecorder:
                 measured.expected_s,
             )
         )
+
+    def _awaits_reconnect_after_move(self, node: str, domain: str) -> bool:
+        """Returns whether a move has marked a node as offline, because its copied report may be outdated."""
+        link, recorded_link = self._links.get(node), LINK_STATE.read(self._replica.state, domain, f"nodes/{node}")
+        return recorded_link is not None and recorded_link.reason == "moved" and not (link and link.is_open)
 
     async def _record_until(self, journal: Journal, end_s: float) -> None:
         """Commits queued mode changes, subject to rate limits, until the monotonic time `end_s`.
