@@ -134,3 +134,8 @@ def test_invalid_vers_constraints_are_rejected_with_the_error_position(text: str
 )
 def test_version_that_is_invalid_for_its_scheme_is_unknown(scheme: str, version: str) -> None:
     assert parse_range("<9.0.0", SCHEMES[scheme]).evaluate(version) is InRange.UNKNOWN
+
+
+def test_an_error_marks_a_truncated_value() -> None:
+    with pytest.raises(InvalidRange, match=r"x\.\.\. \(truncated\)"):
+        parse_range("<" + "x" * 100, SCHEMES["npm"])
