@@ -43,6 +43,7 @@ from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.digests import is_digest
+from souverix.formatting import quote_truncated
 from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)
@@ -330,7 +331,7 @@ def _check_chunks(report: nodelink_pb2.Report) -> None:
         )
     for digest in digests:
         if not is_digest(digest):
-            raise LinkProtocolError(f"report {report.sequence} contains an invalid digest {digest[:80]!r}")
+            raise LinkProtocolError(f"report {report.sequence} contains an invalid digest {quote_truncated(digest)}")
 
 
 def _decompress(chunk: nodelink_pb2.ValueChunk) -> bytes:

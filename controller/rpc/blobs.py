@@ -22,6 +22,7 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import BLOBS, restricting_domain
 from souverix.trust.digests import is_digest
+from souverix.formatting import quote_truncated
 from souverix.v1 import node_pb2, observation_pb2
 
 
@@ -108,7 +109,8 @@ def check_digest(digest: str, field: str) -> None:
     """Raises `InvalidField` for `field` unless `digest` is a well-formed SHA-256 digest."""
     if not is_digest(digest):
         raise InvalidField(
-            field, f"{digest[:80]!r} is not a valid digest; expected sha256: followed by 64 hexadecimal digits"
+            field,
+            f"{quote_truncated(digest)} is not a valid digest; expected sha256: followed by 64 hexadecimal digits",
         )
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+import time
 from datetime import datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from controller.replica.replica import Replica
 from souverix.v1 import advice_pb2, job_pb2, outage_pb2, rollout_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -328,3 +331,16 @@ def test_autonomy_is_restricted_after_two_weeks_without_a_sync_frequency(fleet: 
         site.issue_admin_certificate()
         output = site.ctl(f"create policy site/after-{days} --config app:port=1 --yes", code=4 if is_restricted else 0)
         assert ("AUTONOMY_INSUFFICIENT" in output.err) == is_restricted
+
+
+def test_a_bundle_does_not_confirm_nodes_while_their_reports_are_paused(fleet: Fleet, island: Controller) -> None:
+    def get_age_s() -> float:
+        return time.time() - fleet.root.node("pump-1").last_known_time.seconds
+
+    with mock.patch.object(Replica, "is_stalled", property(lambda replica: replica.state.controller == island.id)):
+        fleet.advance(seconds=60)
+        island.send_bundle(fleet.root)
+        assert 60 <= get_age_s() < 70
+
+    island.send_bundle(fleet.root)
+    assert get_age_s() < 10
