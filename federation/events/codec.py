@@ -97,9 +97,9 @@ class Write(NamedTuple, Generic[B]):
         return self.aspect in STRATEGY_ASPECTS and self.event().last_write_wins
 
     @property
-    def beside_master(self) -> bool:
+    def by_non_master(self) -> bool:
         """Whether a controller other than the master-of-record made this write under the last-write-wins strategy."""
-        return self.last_write_wins and self.event().beside_master
+        return self.last_write_wins and self.event().by_non_master
 
     def event(self) -> event_pb2.Event:
         """Parses and returns the full event message."""
@@ -335,7 +335,7 @@ def encode_event(
         header.resolves.extend(dot_to_message(dot) for dot in resolves)
     if last_write_wins:
         header.last_write_wins = True
-        header.beside_master = unconfirmed or not is_master
+        header.by_non_master = unconfirmed or not is_master
     if deletes is not None:
         header.deletes.extend(dot_to_message(dot) for dot in deletes)
     if report is not None:

@@ -48,20 +48,20 @@ class Weight(enum.IntEnum):
     """
 
     #: Represents an update to a role binding that was concurrently deleted. It loses regardless of its term.
-    YIELDS = 0
+    LOSES_TO_DELETE = 0
     #: Written autonomously under the master-wins strategy, or demoted by a move or an authority transfer.
-    LAST = 1
+    DEMOTED = 1
     #: Written by any controller under the last-write-wins strategy.
-    EQUAL = 2
+    NORMAL = 2
     #: Written by the master-of-record under the master-wins strategy.
-    FIRST = 3
+    MASTER_OF_RECORD = 3
 
 
 def write_weight(*, unconfirmed: bool, last_write_wins: bool) -> Weight:
     """Returns the weight of a write with the given flags."""
     if last_write_wins:
-        return Weight.EQUAL
-    return Weight.LAST if unconfirmed else Weight.FIRST
+        return Weight.NORMAL
+    return Weight.DEMOTED if unconfirmed else Weight.MASTER_OF_RECORD
 
 
 class Precedence(NamedTuple):
@@ -145,12 +145,12 @@ def pick_winner(key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
 
 def find_win_reason(winner: Precedence, loser: Precedence) -> conflict_pb2.WinReason:
     """Returns the first criterion by which the winner outranks the loser."""
-    if loser.weight is Weight.YIELDS and winner.weight is not Weight.YIELDS:
+    if loser.weight is Weight.LOSES_TO_DELETE and winner.weight is not Weight.LOSES_TO_DELETE:
         return conflict_pb2.WIN_REASON_REVOCATION
     if winner.term != loser.term:
         return conflict_pb2.WIN_REASON_LATER_TERM
     if winner.weight != loser.weight:
-        if winner.weight is Weight.FIRST:
+        if winner.weight is Weight.MASTER_OF_RECORD:
             return conflict_pb2.WIN_REASON_MASTER_WINS
         return conflict_pb2.WIN_REASON_OTHER_RANKS_LAST
     if winner.effective_stamp != loser.effective_stamp:

@@ -235,7 +235,7 @@ class AuthorityTable:
         if not self.is_term_known(domain, write.term):
             return ()
         is_by_master_of_record = not write.unconfirmed and write.origin.controller == record.master_of_record
-        if not (is_by_master_of_record or write.beside_master):
+        if not (is_by_master_of_record or write.by_non_master):
             return write.term
         tenure_start_term = tuple(record.since)
         # Also compare the domain's own counter. A write from before the transfer may carry a newer ancestor term than

@@ -212,7 +212,7 @@ def get_recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> confli
 def _precedence(value: facts_pb2.RecordedValue) -> Precedence:
     weight = write_weight(unconfirmed=value.unconfirmed, last_write_wins=False)
     if value.HasField("weight"):
-        weight = Weight(min(value.weight, Weight.FIRST))
+        weight = Weight(min(value.weight, Weight.MASTER_OF_RECORD))
     return Precedence(tuple(value.term), weight, value.effective_stamp)
 
 

@@ -156,7 +156,7 @@ class FederationState:
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
         if write.aspect == EXISTENCE and write.body_as(EXISTENCE).yields:
-            return Precedence((), Weight.YIELDS, self.effective_stamp(key, write))
+            return Precedence((), Weight.LOSES_TO_DELETE, self.effective_stamp(key, write))
         if write.aspect == AUTHORITY:
             # Between concurrent authority records, the one that declares the later term must win, because other
             # controllers may already have seen that term.

@@ -303,7 +303,7 @@ PLANTED: dict[str, PlantedBug] = {
     "term-not-raised": PlantedBug("I5", transfers_module, "next_authority_record", _transfer_under_the_same_term),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
     "terms-unranked": PlantedBug("I6", FederationState, "rank", _rank_without(term=())),
-    "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.EQUAL)),
+    "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.NORMAL)),
     "master-always-wins": PlantedBug("I6", state_module, "write_weight", _ignore_marks),
     "strategy-turns-winners": PlantedBug("I6", FederationState, "rank", _rank_by_present_strategy),
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),

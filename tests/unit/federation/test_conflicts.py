@@ -24,7 +24,7 @@ A, B, C = write("a"), write("b"), write("c")
 
 
 def rank(_: Key, write: Write) -> Precedence:
-    return Precedence((), Weight.FIRST, write.stamp)
+    return Precedence((), Weight.MASTER_OF_RECORD, write.stamp)
 
 
 def never_here(_: Key, __: Dot) -> bool:
