@@ -21,7 +21,7 @@ from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.key_change import find_key_to_retire, write_key_retirement, write_planned_genesis
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend
 from federation.writes.root_replacement import get_genesis_key
 from federation.writes.stream_revocation import (
@@ -168,8 +168,8 @@ class MemoryController:
 
     def receive(self, peer: str, run: event_pb2.Run) -> None:
         """Receives one run."""
-        receipt = self.submit(lambda proposal: proposal.receive(peer, run))
-        assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
+        result = self.submit(lambda proposal: proposal.receive(peer, run))
+        assert result in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), result
 
     def write_policy(self, domain: str, version: str, *, subject: str = "policies/p1", **claims: Any) -> Write:
         """Writes a version of a policy. `claims` are arguments of `Proposal.write`."""

@@ -39,7 +39,7 @@ from federation.sync.replay import ReplayProgress
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.run_verification import RunVerifier
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.tasks import spawn
@@ -429,7 +429,7 @@ class SessionDriver:
         )
         verified_runs = [self._verifier.verify_run(run) for run in effect.runs]
 
-        def receive(proposal: Proposal) -> list[Receipt]:
+        def receive(proposal: Proposal) -> list[ReceiveResult]:
             return [receive_on_link(proposal, scope, checked_run.run, checked_run) for checked_run in verified_runs]
 
         try:
@@ -439,22 +439,22 @@ class SessionDriver:
             self._fail(f"failed to commit received events: {error}")
             return
         streams = [stream_from_message(run.stream) for run in effect.runs]
-        for stream, run, receipt in zip(streams, effect.runs, commit_result.value, strict=True):
-            if receipt not in (Receipt.ACCEPTED, Receipt.DUPLICATE, Receipt.GAP):
+        for stream, run, result in zip(streams, effect.runs, commit_result.value, strict=True):
+            if result not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE, ReceiveResult.GAP):
                 self._quarantined_streams.add(stream)
-                if receipt is Receipt.NO_SPACE:
+                if result is ReceiveResult.NO_SPACE:
                     self._blocked_streams.add(stream)
-                elif receipt is Receipt.KEY_AWAITED:
+                elif result is ReceiveResult.KEY_AWAITED:
                     self.session.await_key(run.seal.key_id)
                     self._schedule_wake()
-            elif receipt is Receipt.GAP and stream not in self._quarantined_streams:
+            elif result is ReceiveResult.GAP and stream not in self._quarantined_streams:
                 self._fail("gap in the received events; reconnecting to compare stream positions")
                 return
         self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))
 
     async def _commit(
-        self, receive: Callable[[Proposal], list[Receipt]], traceparent: str
-    ) -> CommitResult[list[Receipt]]:
+        self, receive: Callable[[Proposal], list[ReceiveResult]], traceparent: str
+    ) -> CommitResult[list[ReceiveResult]]:
         """Submits runs to the journal, retrying while the log is unavailable. Other journal errors propagate.
 
         The session stays open during the outage, so that it can still carry local events and forwarded requests.

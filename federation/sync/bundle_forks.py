@@ -30,7 +30,7 @@ from federation.sync.fork_search import (
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import trim_run
+from federation.writes.receive import trim_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
 

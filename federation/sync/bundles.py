@@ -19,7 +19,7 @@ from federation.state.state import FederationState
 from federation.sync.fork_search import get_revoked_end
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
-from federation.writes.receipt import StreamHead, trim_run, validate_run
+from federation.writes.receive import StreamHead, trim_run, validate_run
 from federation.writes.run_verification import RunVerification, try_decode_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 

@@ -42,7 +42,7 @@ from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
-from federation.writes.receipt import can_vouch_for, is_above_writer, trim_run, validate_run
+from federation.writes.receive import can_vouch_for, is_above_writer, trim_run, validate_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
 

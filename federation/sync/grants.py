@@ -26,7 +26,7 @@ from federation.sync.fork_search import LogQuery, read_run
 from federation.sync.name_claims import serves_other_domain
 from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt, StreamHead, validate_run
+from federation.writes.receive import ReceiveResult, StreamHead, validate_run
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 
 #: Size limits for a grant. It is usually one run of about 2 KiB, but sync may have joined later events to that run.
@@ -136,7 +136,7 @@ def admit(proposal: Proposal, grant: Grant) -> None:
     if reason := admission_blocker(proposal.state, grant):
         raise GrantRejected(f"{grant.controller} cannot be admitted: {reason}")
     for run in grant.runs:
-        if proposal.receive(grant.controller, run) not in (Receipt.ACCEPTED, Receipt.DUPLICATE):
+        if proposal.receive(grant.controller, run) not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE):
             raise GrantRejected(f"the grant of {grant.controller} conflicts with the local event log")
     proposal.close()
 

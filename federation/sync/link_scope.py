@@ -29,7 +29,7 @@ from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_blocked_by_collision, is_declined
 from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import is_above_writer
+from federation.writes.receive import is_above_writer
 
 
 @dataclass(slots=True)

@@ -21,7 +21,7 @@ from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import MAX_RUN_BYTES, Receipt, is_signed_by_revoked_key
+from federation.writes.receive import MAX_RUN_BYTES, ReceiveResult, is_signed_by_revoked_key
 from federation.writes.run_verification import RunVerification, try_decode_run
 from souverix.internal.v1 import event_pb2, facts_pb2
 
@@ -34,7 +34,7 @@ CONTROLLER_ID_IN_USE = "CONTROLLER_ID_IN_USE"
 
 def receive_on_link(
     proposal: Proposal, scope: LinkScope, run: event_pb2.Run, verification: RunVerification | None = None
-) -> Receipt:
+) -> ReceiveResult:
     """Checks a run from a session or bundle for ID collisions, then passes it to `Proposal.receive`.
 
     The run is declined if its domain has lost a collision, if its IDs are invalid, or if the child is retired. A
@@ -48,27 +48,27 @@ def receive_on_link(
     """
     stream, state = stream_from_message(run.stream), proposal.state
     if scope.is_retired or (stream not in state.streams and not _has_valid_ids(stream)):
-        return Receipt.DECLINED
+        return ReceiveResult.DECLINED
     if run.arrivals and (scope.peer_role is PeerRole.CHILD or run.ByteSize() > MAX_RUN_BYTES):
         # A compromised child could backdate its events to protect them from a revocation.
         run.ClearField("arrivals")
     if _is_unverifiable_return(scope, stream, run):
-        return Receipt.KEY_AWAITED
+        return ReceiveResult.KEY_AWAITED
     if stream in scope.postponed_streams or _must_await_recovery(proposal, scope, stream, run):
         scope.postponed_streams.add(stream)
-        return Receipt.DECLINED
+        return ReceiveResult.DECLINED
     peer_is_parent = scope.peer_role is PeerRole.PARENT
     if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
         return proposal.receive(scope.peer, run, verification, peer_is_parent=peer_is_parent)
     if _has_collision_record(proposal, scope, stream.domain):
         scope.declined_domains.add(stream.domain)
-        return Receipt.DECLINED
+        return ReceiveResult.DECLINED
     claims = _extract_claims(state, stream, run, verification)
     collision = _find_collision(proposal, scope, stream, claims)
     if collision is not None and collision.controller and _has_controller(state, stream.domain):
         # A collision record would let a stolen region disconnect its zones.
         proposal.store_evidence(scope.peer, run, CONTROLLER_ID_IN_USE)
-        return Receipt.QUARANTINED
+        return ReceiveResult.QUARANTINED
     if collision is not None and state.authority.get_path(scope.child_domain) and not proposal.signing_blocked:
         collision.time.FromMilliseconds(proposal.wall_ms)
         if not scope.is_foreign(stream.domain):
@@ -82,7 +82,7 @@ def receive_on_link(
         or stream.domain in scope.declined_domains
         or is_declined(state, scope.child_domain, stream.domain)
     ):
-        return Receipt.DECLINED
+        return ReceiveResult.DECLINED
     if claims:
         # Apply these claims before checking those of any other peer.
         proposal.close()

@@ -4,7 +4,7 @@ A revocation voids every event that its author has not received, and a restored 
 upstream. Such an author therefore revokes in three steps, which work over both sessions and bundles:
 
 1. It writes a *deferred* revocation. This locks the controller out, but does not end its streams. The author now
-   accepts that controller's events only from upstream (see `federation.writes.receipt`).
+   accepts that controller's events only from upstream (see `federation.writes.receive`).
 2. The author's parent, once it is not in recovery mode itself, lists its own positions in a `RevocationTarget`.
 3. When the author has applied those positions, it *cuts* the streams with an ordinary revocation.
 
@@ -17,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import deepcopy
 
+from souverix.internal.v1.facts_pb2 import KeyGrant, RevocationTarget, StreamSealed
+
 from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_SEALED
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
@@ -26,7 +28,6 @@ from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut, last_incarnation
-from souverix.internal.v1.facts_pb2 import KeyGrant, RevocationTarget, StreamSealed
 
 
 def list_own_deferred(state: FederationState) -> list[StreamSealed]:

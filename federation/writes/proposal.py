@@ -40,7 +40,7 @@ from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
 from federation.writes.ancestor_keys import AncestorKeys
 from federation.writes.domains import ConflictStrategyCache
-from federation.writes.receipt import Receipt, StreamHead, check_received_run
+from federation.writes.receive import ReceiveResult, StreamHead, check_received_run
 from federation.writes.run_verification import RunVerification
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -483,7 +483,7 @@ class Proposal:
         verification: RunVerification | None = None,
         *,
         peer_is_parent: bool = False,
-    ) -> Receipt:
+    ) -> ReceiveResult:
         """Checks a run from `peer`, stages its new events if it is accepted, and returns the outcome.
 
         `verification` is an earlier verification of the run, which is reused if it still applies. `peer_is_parent`
@@ -494,22 +494,22 @@ class Proposal:
         """
         stream = stream_from_message(run.stream)
         previous_head, head = self._heads.get(stream), self.stream_head(stream)
-        receipt, run, reason, writes, verified = check_received_run(
+        result, run, reason, writes, verified = check_received_run(
             peer, self._origin, stream, run, head, self.state, verification, self.wall_ms
         )
-        if receipt is Receipt.QUARANTINED:
+        if result is ReceiveResult.QUARANTINED:
             self.store_evidence(peer, run, reason)
-        if receipt is not Receipt.ACCEPTED:
-            return receipt
+        if result is not ReceiveResult.ACCEPTED:
+            return result
         received_run = ReceivedRun(run.seal, writes, verified)
         if not self._ancestor_keys.admit(peer, stream, received_run, peer_is_parent=peer_is_parent):
-            return Receipt.KEY_AWAITED
+            return ReceiveResult.KEY_AWAITED
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
         self._received_runs.append(_StagedRun(stream, run, previous_head))
         self._prepared_runs[(stream, run.first_sequence)] = received_run
         self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
         self._observe_timestamps(stream, run, writes)
-        return receipt
+        return result
 
     def store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
         """Keeps a rejected run for operators to inspect, within the limits on evidence."""

@@ -2,7 +2,7 @@
 
 Verification is most of the cost of receiving a run, so the driver does it while the previous commit is being appended.
 `Proposal.receive` reuses the result if the stream's chain hash is still the same, and otherwise verifies the run again.
-`federation.writes.receipt` decides whether to accept the run.
+`federation.writes.receive` decides whether to accept the run.
 """
 
 from __future__ import annotations

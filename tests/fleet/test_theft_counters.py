@@ -6,6 +6,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from souverix.internal.v1.facts_pb2 import Placement
 
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import (
@@ -21,7 +22,6 @@ from federation.events.identifiers import Dot, Key, Origin
 from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
-from souverix.internal.v1.facts_pb2 import Placement
 from souverix.v1 import controller_pb2, node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -226,7 +226,7 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
 def test_a_full_stream_does_not_hold_back_other_streams(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_air_gapped: bool
 ) -> None:
-    monkeypatch.setattr("federation.writes.receipt.MAX_UNAPPLIED_BYTES", 1)
+    monkeypatch.setattr("federation.writes.receive.MAX_UNAPPLIED_BYTES", 1)
     root, zone = fleet.root, fleet.add_controller("zone")
     create_binding(zone)
     zone.ctl("create node edge")

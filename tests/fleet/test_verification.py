@@ -12,7 +12,7 @@ from controller.eventlog.sqlite_log import SqliteLog
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.link_scope import LinkScope
 from federation.sync.verification import PeerVerification
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.v1 import attention_pb2, controller_pb2, verification_pb2
 from tests.divergence import merge_bug, ranking_bug
 from tests.fleet.fleet import Controller, Fleet
@@ -221,7 +221,7 @@ def test_an_air_gap_is_verified_although_both_sides_write_between_bundles(fleet:
 
 def test_events_that_the_peer_rejects_are_reported(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, (zone, sync) = fleet.root, add_zone(fleet, "link")
-    monkeypatch.setattr("controller.sync.driver.receive_on_link", lambda *_: Receipt.QUARANTINED)
+    monkeypatch.setattr("controller.sync.driver.receive_on_link", lambda *_: ReceiveResult.QUARANTINED)
     create_policy(zone, "zone/sip")
     sync()
 

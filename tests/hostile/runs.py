@@ -27,7 +27,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt, StreamHead, check_received_run
+from federation.writes.receive import ReceiveResult, StreamHead, check_received_run
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -112,17 +112,17 @@ class Runs:
         clock = HybridClock(self._state.clock)
         proposal = Proposal(self._state, self._identity, clock, self._signer, wall_ms)
         try:
-            receipt = proposal.receive(self._peer, run)
+            result = proposal.receive(self._peer, run)
         except InvalidWrite:
             return "MALFORMED"
-        reason = self._why_refused(run) if receipt is Receipt.QUARANTINED else receipt.value
+        reason = self._why_refused(run) if result is ReceiveResult.QUARANTINED else result.value
         before = self.state()
         if not proposal.is_empty:
             built = proposal.build(os.urandom(16), "r1", 1)
             self._state.apply(built.commit.offset, built.commit, built.prepared)
         if self.state() != before:
             return "ACCEPTED"
-        if receipt is Receipt.ACCEPTED:
+        if result is ReceiveResult.ACCEPTED:
             # The run waits for a key or a record that will never come. The next case needs the stream without it.
             waits = self._state.streams[stream_from_message(run.stream)].waiting_reason
             self._state = self._replayed()

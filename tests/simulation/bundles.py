@@ -20,7 +20,7 @@ from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus, c
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from tests.simulation.network import DOWN, UP
@@ -287,15 +287,15 @@ def _apply(scope: LinkScope, runs: list[event_pb2.Run]) -> Generator[list[Decide
             if run.seal.sequence > scope.state.received(stream_from_message(run.stream))
             or not scope.is_unambiguous(run.stream.domain)
         ]
-        for stream, receipt in (yield proposals) if proposals else ():
-            if receipt is Receipt.KEY_AWAITED:
+        for stream, result in (yield proposals) if proposals else ():
+            if result is ReceiveResult.KEY_AWAITED:
                 awaiting_keys.add(stream)
-            elif receipt in (Receipt.GAP, Receipt.NO_SPACE) and stream not in awaiting_keys:
-                return f"the import stopped at {stream}: {receipt.value}"
+            elif result in (ReceiveResult.GAP, ReceiveResult.NO_SPACE) and stream not in awaiting_keys:
+                return f"the import stopped at {stream}: {result.value}"
         if not awaiting_keys:
             return ""
         if count_upstream_keys() == key_count:
-            return f"the import stopped at {min(awaiting_keys)}: {Receipt.KEY_AWAITED.value}"
+            return f"the import stopped at {min(awaiting_keys)}: {ReceiveResult.KEY_AWAITED.value}"
 
 
 def _scope(at: Replica, peer: Controller) -> LinkScope:

@@ -18,7 +18,7 @@ from federation.sync.phases import SyncPhase
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -254,18 +254,18 @@ class Endpoint:
         peer, scope = self.session.peer, self.session.scope
         examined = [self._examine(run) for run in effect.runs]
 
-        def receive(proposal: Proposal) -> list[Receipt]:
+        def receive(proposal: Proposal) -> list[ReceiveResult]:
             return [receive_on_link(proposal, scope, each.run, each) for each in examined]
 
-        def answer(receipts: list[Receipt] | None, error: Exception | None) -> None:
+        def answer(results: list[ReceiveResult] | None, error: Exception | None) -> None:
             if not self.open:
                 return
-            if receipts is None:
+            if results is None:
                 self.close(f"runs were not taken: {error}")
                 return
             streams = [stream_from_message(run.stream) for run in effect.runs]
-            for stream, run, receipt in zip(streams, effect.runs, receipts, strict=True):
-                if receipt is Receipt.QUARANTINED:
+            for stream, run, result in zip(streams, effect.runs, results, strict=True):
+                if result is ReceiveResult.QUARANTINED:
                     self._quarantined.add(stream)
                     if not self._may_be_refused(stream, run):
                         forged = stream in self.replica.controller.fleet.history.forged
@@ -273,14 +273,14 @@ class Endpoint:
                             "I11" if forged else "I15",
                             f"{self.replica.name} refuses an honest run of {stream} by {peer}",
                         )
-                elif receipt is Receipt.DECLINED:
+                elif result is ReceiveResult.DECLINED:
                     self._quarantined.add(stream)
-                elif receipt is Receipt.KEY_AWAITED:
+                elif result is ReceiveResult.KEY_AWAITED:
                     self._quarantined.add(stream)
                     self.session.await_key(run.seal.key_id)
             if any(
-                receipt is Receipt.GAP and stream not in self._quarantined
-                for stream, receipt in zip(streams, receipts, strict=True)
+                result is ReceiveResult.GAP and stream not in self._quarantined
+                for stream, result in zip(streams, results, strict=True)
             ):
                 self.replica.controller.gaps += 1
                 self.close("events are missing before a run")

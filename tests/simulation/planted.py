@@ -23,7 +23,7 @@ import federation.writes.membership_copies as copies_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.placement as placement_module
-import federation.writes.receipt as receipt_module
+import federation.writes.receive as receive_module
 import federation.writes.run_verification as verification_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
@@ -57,7 +57,7 @@ from federation.writes.domains import ConflictStrategyCache
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from tests.simulation import clients as clients_module
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.rollouts import planted as rollout_bugs
@@ -211,7 +211,7 @@ def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
     def evaluate(peer: str, stream: Any, run: Any, state: FederationState, reason: str) -> Any:
-        return original(peer, stream, run, state, reason)._replace(receipt=Receipt.QUARANTINED)
+        return original(peer, stream, run, state, reason)._replace(result=ReceiveResult.QUARANTINED)
 
     return evaluate
 
@@ -318,12 +318,12 @@ PLANTED: dict[str, PlantedBug] = {
     "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _accept_revoked_keys),
     "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
-    "versions-refused": PlantedBug("I15", receipt_module, "_classify_mismatched_run", _refuse_other_versions),
+    "versions-refused": PlantedBug("I15", receive_module, "_classify_mismatched_run", _refuse_other_versions),
     "detours-open": PlantedBug(
-        "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
+        "I11", receive_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
     ),
     "refused-takes-place": PlantedBug(
-        "I10", receipt_module, "_permanent_rejection_reason", _always(""), "versions-refused"
+        "I10", receive_module, "_permanent_rejection_reason", _always(""), "versions-refused"
     ),
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),

@@ -24,7 +24,7 @@ from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
@@ -47,7 +47,7 @@ class Observer:
         self._clock = HybridClock()
         self._commits = 0
 
-    def take(self, run: event_pb2.Run) -> Receipt:
+    def take(self, run: event_pb2.Run) -> ReceiveResult:
         proposal = Proposal(self.state, self._identity, self._clock, signer_of("observer"), NOW_MS)
         receipt = proposal.receive("parent", run)
         if not proposal.is_empty:
@@ -85,7 +85,7 @@ def by_link(parent: Controller, child: Controller) -> FederationState:
             limit = state.limit(stream)
             is_void = limit is not None and run.first_sequence > limit.last
             if scope.is_sent(stream) and not is_void:
-                assert observer.take(run) is not Receipt.GAP
+                assert observer.take(run) is not ReceiveResult.GAP
     return observer.state
 
 
@@ -155,7 +155,7 @@ def taken_in(data: bytes, observer: Observer) -> bool:
         return False
     for content in reader.contents():
         for run in content.runs:
-            assert observer.take(run) in (Receipt.ACCEPTED, Receipt.DUPLICATE)
+            assert observer.take(run) in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE)
     return True
 
 

@@ -23,7 +23,7 @@ from federation.state.conflicts import UnrecordedConflict, build_conflict_record
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
@@ -74,7 +74,7 @@ class Controller:
             for run in commit.runs:
                 if run.stream.controller != receiver.identity.controller:
                     receipt = proposal.receive(self.identity.controller, run)
-                    assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE)
+                    assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE)
         receiver.commit(proposal)
 
 

@@ -52,7 +52,7 @@ from federation.sync.bundles import BundleChecker, RunStatus, SecondPassVerifier
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt, is_stream_full
+from federation.writes.receive import ReceiveResult, is_stream_full
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2
@@ -124,10 +124,10 @@ _ROOT_CHAIN_ERRORS = {
 
 
 class _RunResult(NamedTuple):
-    """The receipt for an event run, and the number of new events in it."""
+    """The outcome for an event run, and the number of new events in it."""
 
     stream: StreamId
-    receipt: Receipt
+    outcome: ReceiveResult
     new_events: int
 
 
@@ -559,11 +559,11 @@ class BundleImporter:
         await asyncio.wait({in_flight[0]})
         results = in_flight.popleft().result().value
         _add_counts(results, result)
-        for stream, receipt, _ in results:
-            if receipt is Receipt.KEY_AWAITED:
+        for stream, outcome, _ in results:
+            if outcome is ReceiveResult.KEY_AWAITED:
                 self._streams_awaiting_keys.add(stream)
             elif (
-                receipt in (Receipt.GAP, Receipt.NO_SPACE)
+                outcome in (ReceiveResult.GAP, ReceiveResult.NO_SPACE)
                 and stream not in self._streams_awaiting_keys
                 and stream not in self._full_streams
             ):
@@ -648,12 +648,12 @@ async def _drain_proposals(in_flight: Iterable[_ProposalTask], result: controlle
 
 
 def _add_counts(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
-    for _, receipt, new_events in results:
-        if receipt is Receipt.ACCEPTED:
+    for _, outcome, new_events in results:
+        if outcome is ReceiveResult.ACCEPTED:
             result.events_applied += new_events
-        elif receipt is Receipt.DUPLICATE:
+        elif outcome is ReceiveResult.DUPLICATE:
             result.events_repeated += new_events
-        elif receipt is Receipt.QUARANTINED:
+        elif outcome is ReceiveResult.QUARANTINED:
             result.rejected_batches += 1
 
 

@@ -31,7 +31,7 @@ from federation.rules.restrictions import CHAIN_CONFLICT, KnownInvalidations
 from federation.rules.root_succession import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
-from federation.writes.receipt import validate_run
+from federation.writes.receive import validate_run
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.reader import BundleReader

@@ -26,7 +26,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.rules.restrictions import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
@@ -325,7 +325,7 @@ class Controller:
             for commit in commits:
                 for run in commit.runs:
                     receipt = await self.submit(lambda p, run=run: p.receive(other.name, run))  # type: ignore[misc]
-                    assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
+                    assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), receipt
             offset += len(commits)
 
     # Its state.

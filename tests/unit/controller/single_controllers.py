@@ -32,7 +32,7 @@ from controller.rpc.host import Feature
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -89,7 +89,7 @@ async def zone_served(
 async def hand_over(sender: MemoryController, receiver: Controller) -> None:
     """Gives a controller all runs of another controller's log, as a sync session does."""
 
-    def take(proposal: Proposal, run: event_pb2.Run) -> Receipt:
+    def take(proposal: Proposal, run: event_pb2.Run) -> ReceiveResult:
         return proposal.receive(sender.name, run)
 
     for commit in sender.commits:

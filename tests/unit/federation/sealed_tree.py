@@ -9,7 +9,7 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.components import app
@@ -53,8 +53,8 @@ def runs_of(*controllers: MemoryController) -> list[event_pb2.Run]:
     ]
 
 
-def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Receipt:
-    def receive(proposal: Proposal) -> Receipt:
+def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> ReceiveResult:
+    def receive(proposal: Proposal) -> ReceiveResult:
         return proposal.receive(peer, run)
 
     return at.submit(receive)
@@ -85,7 +85,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
         events=[event],
         seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
-    assert taken(tree.region, run) is Receipt.ACCEPTED
+    assert taken(tree.region, run) is ReceiveResult.ACCEPTED
     tree.zone.change_key(tree.region)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream].quarantine_reason == "KEY_SUPERSEDED"

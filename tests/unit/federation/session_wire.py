@@ -16,7 +16,7 @@ from federation.sync.outbox import ReadLog
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.sync.verification import PeerVerification
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
@@ -60,7 +60,7 @@ class Side:
         self.passed: list[sync_pb2.Frame] = []
         self.live = 0
         self.closed: Close | None = None
-        self.receipts: list[Receipt] = []
+        self.results: list[ReceiveResult] = []
         #: Received runs that are not in the log yet. Only if a test delays them.
         self.held: list[Ingest] = []
         self.holds_ingests = False
@@ -145,12 +145,12 @@ class Side:
     def ingest(self, effect: Ingest) -> None:
         """Commits received runs, and tells the session."""
         scope = self.session.scope
-        receipts = self.controller.submit(
+        results = self.controller.submit(
             lambda proposal: [receive_on_link(proposal, scope, run) for run in effect.runs]
         )
-        self.receipts += receipts
-        for run, receipt in zip(effect.runs, receipts, strict=True):
-            if receipt is Receipt.KEY_AWAITED:
+        self.results += results
+        for run, result in zip(effect.runs, results, strict=True):
+            if result is ReceiveResult.KEY_AWAITED:
                 self.session.await_key(run.seal.key_id)
         streams = [stream_from_message(run.stream) for run in effect.runs]
         self.carry_out(self.session.on_ingested(streams, effect.size, self.now_ms))

@@ -11,7 +11,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus, clamp_peer_positions, stream_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -59,7 +59,7 @@ def own_runs(region: MemoryController) -> list[event_pb2.Run]:
     return [run for run in runs if run.stream.controller == region.name]
 
 
-def take_in(controller: MemoryController, peer: str, runs: list[event_pb2.Run]) -> list[Receipt]:
+def take_in(controller: MemoryController, peer: str, runs: list[event_pb2.Run]) -> list[ReceiveResult]:
     return [controller.submit(lambda p, run=run: p.receive(peer, run)) for run in runs]  # type: ignore[misc]
 
 
@@ -68,7 +68,7 @@ def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, re
         root.write_policy("global", f"v{number}")
         region.write_policy("region-a", f"w{number}")
     runs = list(selected(region, up(region), {}))
-    assert set(take_in(root, region.name, runs)) <= {Receipt.ACCEPTED, Receipt.DUPLICATE}
+    assert set(take_in(root, region.name, runs)) <= {ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE}
     for stream, held in region.state.streams.items():
         if up(region).is_sent(stream) and stream.origin.controller != root.name:
             assert root.state.received(stream) == held.received
@@ -242,7 +242,7 @@ def test_second_pass_reuses_verification_results(
     for run in new:
         found = again.verify_run(run)
         assert found is not None
-        assert root.submit(lambda p: p.receive(region.name, run, found)) is Receipt.ACCEPTED  # noqa: B023
+        assert root.submit(lambda p: p.receive(region.name, run, found)) is ReceiveResult.ACCEPTED  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
         stream for stream, held in root.state.streams.items() if held.chain_hash == region.state.chain_hash(stream)
     }
@@ -278,5 +278,5 @@ def test_seal_whose_key_arrives_between_passes_is_verified_on_receipt(
     found = follower.second_pass().verify_run(forged)
     assert found is not None
     assert not found.is_seal_valid
-    receipt = observer.submit(lambda p: p.receive(root.name, forged, found))
-    assert receipt is Receipt.QUARANTINED
+    result = observer.submit(lambda p: p.receive(root.name, forged, found))
+    assert result is ReceiveResult.QUARANTINED

@@ -12,7 +12,7 @@ from federation.errors import CorruptStore
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.storage.checkpoint_restore import restore
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from tests.examples import seeds
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -81,21 +81,21 @@ def test_pending_and_rejected_runs_are_preserved() -> None:
     store = MemoryStore()
     store.follow(stranger.state)
 
-    def receive(run: event_pb2.Run) -> Receipt:
-        receipt = stranger.submit(lambda p: p.receive("a peer", run))
+    def receive(run: event_pb2.Run) -> ReceiveResult:
+        result = stranger.submit(lambda p: p.receive("a peer", run))
         assert stranger.last_applied is not None
         store.record_commit(stranger.last_applied)
-        return receipt
+        return result
 
     runs = [run for commit in zone.commits for run in commit.runs]
-    assert receive(runs[-1]) is Receipt.ACCEPTED
+    assert receive(runs[-1]) is ReceiveResult.ACCEPTED
     for run in (run for commit in root.commits for run in commit.runs):
-        assert receive(run) is Receipt.ACCEPTED
+        assert receive(run) is ReceiveResult.ACCEPTED
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(region.commits[-1].runs[-1])
     forged.seal.signature = bytes(64)
-    assert receive(forged) is Receipt.QUARANTINED
+    assert receive(forged) is ReceiveResult.QUARANTINED
     store.store()
     restored = store.restored(fresh_of(stranger))
     check(restored, stranger.state)

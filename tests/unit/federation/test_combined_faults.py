@@ -15,7 +15,7 @@ from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.pending_records import find_pending_timestamp_caps
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.stream_revocation import decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -46,7 +46,7 @@ def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(
     region.set_back(end)
     region.identity, region.signer = identity, signer
 
-    assert region.submit(lambda p: p.receive(tree.zone.name, run)) is Receipt.KEY_AWAITED
+    assert region.submit(lambda p: p.receive(tree.zone.name, run)) is ReceiveResult.KEY_AWAITED
     region.go_on_after(run.stream.incarnation)
     with pytest.raises(SigningKeyNotActive):
         region.write_policy(ZONE, "signed with the revoked key")

@@ -7,6 +7,7 @@ from itertools import permutations
 from unittest import mock
 
 import pytest
+from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 
 from controller.fleet import log_rollback, recovery
 from controller.pki.signing import Ed25519Signer
@@ -17,11 +18,10 @@ from federation.events.incarnations import LAST_INCARNATION, get_generation
 from federation.events.merge import context_after
 from federation.rules.acceptance import CONTEXT_UNKNOWN, COUNTER_TOO_HIGH
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend_preempted
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key
-from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
@@ -272,7 +272,7 @@ def test_a_run_beyond_the_granted_generation_is_not_stored(tree: Tree, incarnati
     signer = zone.signer if is_key_known else Ed25519Signer.generate()
     [(run, _)] = build_sealed_runs(signer, stream, chain_start(stream), [write], b"")
 
-    assert taken(tree.region, run, zone.name) is Receipt.QUARANTINED
+    assert taken(tree.region, run, zone.name) is ReceiveResult.QUARANTINED
     assert not is_revoked(tree.region, zone, replace(tree.region, zone))
 
 

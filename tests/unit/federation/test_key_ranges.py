@@ -19,7 +19,7 @@ from federation.state.late_returns import RETURN_PERIOD_MS, may_child_return
 from federation.sync.fork_search import PeerPosition, compare
 from federation.writes.key_change import needs_new_incarnation
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.components import app, running_app
@@ -71,8 +71,8 @@ def forged(
     )
 
 
-def receipt(at: MemoryController, run: event_pb2.Run) -> Receipt:
-    def receive(proposal: Proposal) -> Receipt:
+def result(at: MemoryController, run: event_pb2.Run) -> ReceiveResult:
+    def receive(proposal: Proposal) -> ReceiveResult:
         return proposal.receive("a peer", run)
 
     return at.submit(receive)
@@ -132,7 +132,7 @@ def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: Me
     region.change_key(root)
     root.receive_from(region)
 
-    assert receipt(root, forged(region, old, "forged")) is Receipt.QUARANTINED
+    assert result(root, forged(region, old, "forged")) is ReceiveResult.QUARANTINED
 
     assert version(root) == "v1"
     [refused] = root.state.evidence.values()
@@ -199,14 +199,14 @@ def test_a_revocation_covers_an_unused_grant(root: MemoryController, region: Mem
         region.start_incarnation(incarnation)
         with patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
             region.write_policy("region-a", "stolen")
-        assert receipt(root, own_runs(region)[-1]) is Receipt.QUARANTINED
+        assert result(root, own_runs(region)[-1]) is ReceiveResult.QUARANTINED
 
 
 def test_a_change_also_retires_an_unused_grant(root: MemoryController, region: MemoryController) -> None:
     root.grant_next_key(region, unused := Ed25519Signer.generate())
     region.change_key(root)
     root.receive_from(region)
-    assert receipt(root, forged(region, unused, "forged")) is Receipt.QUARANTINED
+    assert result(root, forged(region, unused, "forged")) is ReceiveResult.QUARANTINED
 
 
 def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
@@ -217,7 +217,7 @@ def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
     region.go_on_after("1")
     region.change_key(root)
     root.receive_from(region)
-    assert receipt(root, run) is Receipt.QUARANTINED
+    assert result(root, run) is ReceiveResult.QUARANTINED
     assert version(root) == "v1"
 
 
@@ -287,7 +287,7 @@ def test_only_the_parent_can_return_missed_events_long_after_a_restore(
     region.now_ms += RETURN_PERIOD_MS
     region.change_key(root)
 
-    assert region.submit(lambda p: p.receive(zone.name, lost)) is Receipt.QUARANTINED
+    assert region.submit(lambda p: p.receive(zone.name, lost)) is ReceiveResult.QUARANTINED
     region.receive(root.name, lost)
     region.retire_keys()
     root.receive_from(region)
@@ -335,7 +335,7 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
     restored = own_runs(region)[-1]
     region.change_key(root)
     assert not needs_new_incarnation(region.state, region.identity)
-    assert receipt(root, restored) is Receipt.QUARANTINED
+    assert result(root, restored) is ReceiveResult.QUARANTINED
 
     region.receive(root.name, first_retirement)
     assert needs_new_incarnation(region.state, region.identity)
@@ -345,7 +345,7 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
         if run.stream.incarnation == region.identity.incarnation:
             root.receive(region.name, run)
 
-    assert receipt(root, restored) is Receipt.ACCEPTED
+    assert result(root, restored) is ReceiveResult.ACCEPTED
 
 
 @pytest.mark.parametrize("domain", ["region-a", "undeclared"])
@@ -362,7 +362,7 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     region.now_ms += RETURN_PERIOD_MS
     region.go_on_after("1-2")
 
-    assert receipt(region, run) is Receipt.QUARANTINED
+    assert result(region, run) is ReceiveResult.QUARANTINED
 
 
 def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
@@ -377,14 +377,14 @@ def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
     region.receive_from(root)
     region.retire_keys()
     root.receive_from(region)
-    assert receipt(root, lost[0]) is Receipt.QUARANTINED
+    assert result(root, lost[0]) is ReceiveResult.QUARANTINED
 
     for run in lost:
         region.receive("zone-control", run)
     region.retire_keys()
     root.receive(region.name, own_runs(region)[-1])
 
-    assert receipt(root, lost[0]) is Receipt.ACCEPTED
+    assert result(root, lost[0]) is ReceiveResult.ACCEPTED
 
 
 def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(

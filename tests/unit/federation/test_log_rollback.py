@@ -15,7 +15,7 @@ from federation.sync.fork_search import ForkResult, PeerPosition, answer_find_fo
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import policy_pb2
@@ -242,7 +242,7 @@ def test_own_events_that_arrive_before_their_key_are_resent(root: MemoryControll
     below, above = opened(fresh, root)
     above.commits_a_reading = 1
     exchange(below, above)
-    assert below.receipts.count(Receipt.KEY_AWAITED) == 1
+    assert below.results.count(ReceiveResult.KEY_AWAITED) == 1
     assert below.closed is not None
     connected(fresh, root)
     assert versions(fresh, "region-b") == {"v1"}

@@ -23,7 +23,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.node_chains import find_pending_collisions, record_collisions
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
@@ -134,7 +134,7 @@ def test_two_claims_are_not_decided_in_one_commit(root: MemoryController, a: Mem
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
     [run] = own_runs(a)
-    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (Receipt.ACCEPTED, True)
+    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (ReceiveResult.ACCEPTED, True)
 
 
 def test_collision_is_recorded_although_its_first_proposal_was_discarded(
@@ -249,7 +249,7 @@ def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_sessi
 def test_pending_streams_of_one_child_do_not_block_other_children(
     root: MemoryController, a: MemoryController, b: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("federation.writes.receipt.MAX_BLOCKED_STREAMS", 1)
+    monkeypatch.setattr("federation.writes.receive.MAX_BLOCKED_STREAMS", 1)
     write_node(a, "nowhere")
     root.receive_from(a)
     b.write_policy("b", "first")

@@ -11,7 +11,7 @@ from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import FULL_BYTES, FULL_RUNS, MAX_EVENT_BYTES, Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -185,14 +185,14 @@ def test_reverting_also_drops_received_and_rejected_runs(root: MemoryController,
     bad.seal.chain_hash = bytes(32)
     proposal = proposal_of(root)
     mark = proposal.mark()
-    assert proposal.receive("x", bad) is Receipt.QUARANTINED
-    assert proposal.receive("x", good) is Receipt.ACCEPTED
+    assert proposal.receive("x", bad) is ReceiveResult.QUARANTINED
+    assert proposal.receive("x", good) is ReceiveResult.ACCEPTED
 
     proposal.revert(mark)
 
     assert proposal.is_empty
     assert proposal.mark() == mark
-    assert proposal.receive("x", good) is Receipt.ACCEPTED
+    assert proposal.receive("x", good) is ReceiveResult.ACCEPTED
 
 
 def test_reverting_a_grant_lets_the_proposal_accept_more_writes(root: MemoryController) -> None:
@@ -221,7 +221,7 @@ def test_proposal_is_full_after_many_small_received_runs(root: MemoryController,
     for _ in range(FULL_RUNS):
         assert not proposal.is_full
         region.submit(lambda draft: put(draft, POLICY, policy("x")))
-        assert proposal.receive(region.name, region.commits[-1].runs[0]) is Receipt.ACCEPTED
+        assert proposal.receive(region.name, region.commits[-1].runs[0]) is ReceiveResult.ACCEPTED
     assert proposal.is_full
     assert proposal.size < FULL_BYTES
 

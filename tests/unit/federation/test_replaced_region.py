@@ -14,7 +14,7 @@ from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -69,9 +69,9 @@ def test_revoked_key_starts_no_stream_in_the_new_generation(domain: str) -> None
     with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
         stolen.write_policy(domain, "forged")
 
-    receipt = root.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].runs[0]))
+    result = root.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].runs[0]))
 
-    assert receipt is Receipt.QUARANTINED
+    assert result is ReceiveResult.QUARANTINED
 
 
 def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zone() -> None:

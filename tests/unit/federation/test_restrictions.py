@@ -19,7 +19,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import truncate
 from federation.writes.stream_revocation import require_downstream_domain
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -52,7 +52,7 @@ def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> N
     tree.region.expel(tree.zone.name, {})
     tree.zone.write_policy(ZONE, "evil")
     [run] = runs_of(tree.zone)
-    assert taken(tree.region, run) is Receipt.QUARANTINED
+    assert taken(tree.region, run) is ReceiveResult.QUARANTINED
     assert version(tree.region.state) == ""
 
 
@@ -144,7 +144,7 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
             events=[event],
             seal=seal(tree.zone.signer, stream, number, chain),
         )
-        assert taken(observer, run) is Receipt.ACCEPTED
+        assert taken(observer, run) is ReceiveResult.ACCEPTED
     tree.zone.write_policy(ZONE, "v1")
     tree.zone.write_policy(ZONE, "v2")
     tree.region.receive_from(tree.zone)
@@ -170,12 +170,12 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
         events=held.events,
         seal=seal(tree.zone.signer, stream, 2, extend_chain(bytes(32), held.events)),
     )
-    assert taken(tree.region, fork, tree.root.name) is Receipt.GAP
+    assert taken(tree.region, fork, tree.root.name) is ReceiveResult.GAP
 
     tree.region.expel(tree.zone.name)
 
-    assert taken(tree.region, fork, tree.root.name) is Receipt.QUARANTINED
-    assert taken(tree.region, fork, tree.zone.name) is Receipt.QUARANTINED
+    assert taken(tree.region, fork, tree.root.name) is ReceiveResult.QUARANTINED
+    assert taken(tree.region, fork, tree.zone.name) is ReceiveResult.QUARANTINED
     assert version(tree.region.state) == "v1"
 
 

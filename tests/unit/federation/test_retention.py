@@ -22,7 +22,7 @@ from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes import pruned_values
 from federation.writes.placement import find_late_writes, move_node
-from federation.writes.receipt import EVENTS_REMOVED, Receipt
+from federation.writes.receive import EVENTS_REMOVED, ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
@@ -128,7 +128,7 @@ def test_peer_offline_beyond_retention_gets_current_values(root: MemoryControlle
         report(region, f"v{number}", node=f"n{number % 2}")
     keep_days(region, 1)
     _, above = connected(region, root)
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    assert set(above.results) == {ReceiveResult.ACCEPTED}
     ours = {key: raw for key, raw in view(region.state).items() if key.domain == "region-a"}
     theirs = {key: raw for key, raw in view(root.state).items() if key.domain == "region-a"}
     assert ours == theirs
@@ -175,13 +175,13 @@ def test_the_remaining_events_of_a_pruned_run_are_verified(root: MemoryControlle
     pruned, kept = report(root, "v1").raw, report(root, "v2").raw
     [last] = root.commits[-1].runs
 
-    def receive(*events: bytes) -> Receipt:
+    def receive(*events: bytes) -> ReceiveResult:
         run = event_pb2.Run(stream=last.stream, first_sequence=1, events=events, seal=last.seal)
         return region.submit(lambda p: p.receive(root.name, run))
 
     for placeholder in (PRUNED_EVENT, build_placeholder(pruned)):
-        assert receive(placeholder, kept.replace(b"v2", b"v3")) is not Receipt.ACCEPTED
-    assert receive(build_placeholder(pruned), kept) is Receipt.ACCEPTED
+        assert receive(placeholder, kept.replace(b"v2", b"v3")) is not ReceiveResult.ACCEPTED
+    assert receive(build_placeholder(pruned), kept) is ReceiveResult.ACCEPTED
 
 
 def test_control_events_cannot_be_presented_as_pruned(region: MemoryController) -> None:
@@ -208,7 +208,7 @@ def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
     }
     root.expel(region.name, positions)
 
-    assert root.submit(lambda p: p.receive(zone.name, run)) is Receipt.QUARANTINED
+    assert root.submit(lambda p: p.receive(zone.name, run)) is ReceiveResult.QUARANTINED
     assert root.last_applied is not None
     assert root.last_applied.quarantined == [(stream, EVENTS_REMOVED)]
 
@@ -230,8 +230,8 @@ def test_forks_are_detected_among_pruned_events(
     position = PeerPosition(stream, 2, root.state.chain_hash(stream))
     assert read_on(has_position(region.state, position), region.read) is not is_forked
     run = read_on(read_run(region.state.streams[stream].index, stream, 3), region.read)
-    receipt = root.submit(lambda p: p.receive(region.name, run))
-    assert receipt is (Receipt.GAP if is_forked else Receipt.ACCEPTED)
+    result = root.submit(lambda p: p.receive(region.name, run))
+    assert result is (ReceiveResult.GAP if is_forked else ReceiveResult.ACCEPTED)
 
 
 @pytest.mark.parametrize("is_inside", [False, True], ids=["after the run", "inside the run"])

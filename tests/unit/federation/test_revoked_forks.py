@@ -16,7 +16,7 @@ from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
@@ -45,7 +45,7 @@ def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -
     tree = forked(lost_writes)
     tree.region.expel(tree.zone.name)
     _, above = connected(tree.region, tree.root)
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    assert set(above.results) == {ReceiveResult.ACCEPTED}
     assert above.closed or above.session.scope.state.validity.needs_rebuild
 
     below, above = connected(tree.region, tree.root)
@@ -216,5 +216,5 @@ def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() 
         seal=seal(signer, stream, len(events), chain_hash),
     )
 
-    assert region.submit(lambda p: p.receive(zone.name, run)) is Receipt.KEY_AWAITED
+    assert region.submit(lambda p: p.receive(zone.name, run)) is ReceiveResult.KEY_AWAITED
     assert stream not in region.state.streams

@@ -7,7 +7,7 @@ import pytest
 from federation.events.aspects import DESIRED_STATE
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 from tests.federation_store import contents
@@ -79,7 +79,7 @@ def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
     forged = event_pb2.Run()
     forged.CopyFrom(run)
     forged.seal.signature = bytes(64)
-    assert taken(tree.region, forged) is Receipt.QUARANTINED
+    assert taken(tree.region, forged) is ReceiveResult.QUARANTINED
     assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 1
 
     decide(tree.region, forged, controller_pb2.BATCH_DECISION_DISCARD)

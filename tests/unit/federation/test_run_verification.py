@@ -7,7 +7,7 @@ from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -34,7 +34,7 @@ def found(receiver: MemoryController, run: event_pb2.Run, follows: bytes | None 
     return verify_run(stream, run, start, receiver.state.keys, receiver.state.decoder)
 
 
-def receipt(receiver: MemoryController, run: event_pb2.Run, findings: RunVerification) -> Receipt:
+def result(receiver: MemoryController, run: event_pb2.Run, findings: RunVerification) -> ReceiveResult:
     return receiver.submit(lambda proposal: proposal.receive("a peer", run, findings))
 
 
@@ -64,7 +64,7 @@ def test_invalid_seal_is_detected(root: MemoryController, region: MemoryControll
     findings = found(root, bad)
     assert findings.is_chain_valid
     assert not findings.is_seal_valid
-    assert receipt(root, bad, findings) is Receipt.QUARANTINED
+    assert result(root, bad, findings) is ReceiveResult.QUARANTINED
 
 
 def test_malformed_event_is_detected(root: MemoryController, region: MemoryController) -> None:
@@ -80,14 +80,14 @@ def test_malformed_event_is_detected(root: MemoryController, region: MemoryContr
     findings = found(root, run)
     assert findings.is_seal_valid
     assert findings.writes is None
-    assert receipt(root, run, findings) is Receipt.QUARANTINED
+    assert result(root, run, findings) is ReceiveResult.QUARANTINED
 
 
 def test_result_for_the_current_chain_is_reused(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     findings = found(root, run)
     proposal = Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms)
-    assert proposal.receive("a peer", run, findings) is Receipt.ACCEPTED
+    assert proposal.receive("a peer", run, findings) is ReceiveResult.ACCEPTED
     built = proposal.build(bytes(16), "r1", 1)
     (received,) = built.prepared.values()
     assert received.writes is findings.writes
@@ -98,18 +98,18 @@ def test_run_can_be_verified_before_its_predecessor_is_committed(
 ) -> None:
     first, second = new_run(region, "v1"), new_run(region, "v2")
     early = found(root, second, follows=first.seal.chain_hash)
-    assert receipt(root, first, found(root, first)) is Receipt.ACCEPTED
-    assert receipt(root, second, early) is Receipt.ACCEPTED
+    assert result(root, first, found(root, first)) is ReceiveResult.ACCEPTED
+    assert result(root, second, early) is ReceiveResult.ACCEPTED
 
 
 def test_result_for_a_different_chain_is_ignored(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
-    assert receipt(root, run, found(root, run, follows=bytes(32))) is Receipt.ACCEPTED
+    assert result(root, run, found(root, run, follows=bytes(32))) is ReceiveResult.ACCEPTED
 
 
 def test_result_for_a_different_run_is_ignored(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
-    assert receipt(root, changed(run), found(root, run)) is Receipt.QUARANTINED
+    assert result(root, changed(run), found(root, run)) is ReceiveResult.QUARANTINED
 
 
 def test_key_that_arrives_after_verification_is_used(root: MemoryController, region: MemoryController) -> None:
@@ -119,6 +119,6 @@ def test_key_that_arrives_after_verification_is_used(root: MemoryController, reg
     assert findings.is_chain_valid
     assert not findings.is_seal_valid
     other.receive_from(root)
-    assert receipt(other, run, findings) is Receipt.ACCEPTED
+    assert result(other, run, findings) is ReceiveResult.ACCEPTED
     winner = other.state.winner(Key("region-a", "policies/p1", POLICY))
     assert winner is not None

@@ -10,7 +10,7 @@ from federation.events.aspects import AUDIT
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.handshake import build_hello
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
@@ -85,7 +85,7 @@ def test_new_commits_are_streamed_in_both_directions(root: MemoryController, reg
     exchange(below, above)
     assert versions(root, "region-a") == {"up"}
     assert versions(region, ROOT) == {"down"}
-    assert Receipt.GAP not in below.receipts + above.receipts
+    assert ReceiveResult.GAP not in below.results + above.results
 
 
 def test_both_sides_of_a_partition_converge_with_siblings_kept(
@@ -144,7 +144,7 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    assert set(above.results) == {ReceiveResult.ACCEPTED}
 
 
 def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) -> None:
@@ -209,7 +209,7 @@ def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryC
     below.wake()
     exchange(below, above)
     assert versions(root, "edge-a1") == {"v1"}
-    assert Receipt.GAP not in above.receipts
+    assert ReceiveResult.GAP not in above.results
     assert above.closed is None
 
 

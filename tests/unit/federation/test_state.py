@@ -13,7 +13,7 @@ from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, Stre
 from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
@@ -36,7 +36,7 @@ def runs_of(controller: MemoryController) -> list[event_pb2.Run]:
     return [run for commit in controller.commits for run in commit.runs]
 
 
-def receive(proposal: Proposal, run: event_pb2.Run) -> Receipt:
+def receive(proposal: Proposal, run: event_pb2.Run) -> ReceiveResult:
     return proposal.receive("a peer", run)
 
 
@@ -245,7 +245,7 @@ def test_evidence_of_rejected_runs_is_limited(root: MemoryController, region: Me
         forged.CopyFrom(run)
         forged.first_sequence = forged.seal.sequence = 1
         for _ in range(2):
-            assert root.submit(partial(receive, run=forged)) is Receipt.QUARANTINED
+            assert root.submit(partial(receive, run=forged)) is ReceiveResult.QUARANTINED
 
     kept = [q for commit in root.commits for q in commit.quarantined]
     assert len(kept) == MAX_EVIDENCE_PER_STREAM

@@ -13,7 +13,7 @@ from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes import deferred_revocations
 from federation.writes.pending_records import iter_pending_drop_records
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.stream_revocation import decide_revocation
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 from tests.federation_store import MemoryStore
@@ -35,7 +35,7 @@ def reported_requests(at: MemoryController) -> set[str]:
     return {event.request_id for _, record in records for event in record.events} - {""}
 
 
-def send_last_run(sender: MemoryController, receiver: MemoryController) -> Receipt:
+def send_last_run(sender: MemoryController, receiver: MemoryController) -> ReceiveResult:
     return receiver.submit(lambda p: p.receive(sender.name, sender.commits[-1].runs[0]))
 
 
@@ -68,7 +68,7 @@ def test_all_batches_that_arrive_after_a_revocation_are_reported(tree: Tree) -> 
 
     for request_id in ("first", "second"):
         zone.write_policy("zone", "v1", request_id=request_id)
-        assert send_last_run(zone, region) is Receipt.QUARANTINED
+        assert send_last_run(zone, region) is ReceiveResult.QUARANTINED
 
     assert reported_requests(region) == {"first", "second"}
 
@@ -129,7 +129,7 @@ def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: 
     revoke_zone(region, is_recovering=False)
     new_key = Ed25519Signer.generate()
     region.grant_key(zone.name, new_key.public_key)
-    assert send_last_run(zone, region) is Receipt.QUARANTINED
+    assert send_last_run(zone, region) is ReceiveResult.QUARANTINED
     root.receive_from(region)
     [deferred] = deferred_revocations.iter_due_targets(root.state, root.identity)
     root.submit(lambda p: deferred_revocations.write_target(p, deferred))
@@ -154,7 +154,7 @@ def test_a_child_cannot_backdate_the_arrival_of_its_events(tree: Tree) -> None:
     run.arrivals.add(last_sequence=1, time_ms=1)
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, region.name, "region")
 
-    assert root.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.ACCEPTED
+    assert root.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.ACCEPTED
     assert not root.commits[-1].runs[0].arrivals
 
 
@@ -166,10 +166,10 @@ def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, 
     scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, f"{child}-control", child)
 
     run.seal.key_id = Ed25519Signer.generate().key_id
-    assert region.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.KEY_AWAITED
+    assert region.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.KEY_AWAITED
 
     run.seal.key_id = root.signer.key_id
-    assert region.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.ACCEPTED
+    assert region.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.ACCEPTED
 
 
 @pytest.mark.parametrize("forgery", ["signature", "events"])
@@ -185,7 +185,7 @@ def test_a_forged_batch_is_not_reported_as_voided(tree: Tree, forgery: str) -> N
         sender, [run] = region, zone.commits[-1].runs
         run.events[:] = [event.replace(b"honest", b"forged") for event in run.events]
 
-    assert root.submit(lambda p: p.receive(sender.name, run)) is Receipt.QUARANTINED
+    assert root.submit(lambda p: p.receive(sender.name, run)) is ReceiveResult.QUARANTINED
 
     assert not reported_requests(root)
 

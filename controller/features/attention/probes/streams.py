@@ -13,7 +13,7 @@ from federation.rules.restrictions import STREAM_SEALED
 from federation.rules.streams import StreamState
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
-from federation.writes.receipt import GENERATION_NOT_GRANTED
+from federation.writes.receive import GENERATION_NOT_GRANTED
 from federation.writes.transfers import find_missing_transfer, format_transfer_command
 from souverix.v1 import attention_pb2
 

@@ -15,7 +15,7 @@ from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.incarnations import get_generation_end
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
@@ -154,7 +154,7 @@ async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
 
 async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     run = zone_run(tree, Ed25519Signer.generate())
-    assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is Receipt.ACCEPTED
+    assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is ReceiveResult.ACCEPTED
     [shown] = await held(tree.region)
     assert (shown.state, shown.reason) == (controller_pb2.BATCH_STATE_PENDING, "KEY_UNKNOWN")
     assert (shown.first_sequence, shown.last_sequence) == (1, 1)
@@ -178,7 +178,7 @@ async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
     run = zone_run(tree, tree.zone.signer)
     run.seal.signature = bytes(64)
     receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run))
-    assert receipt is Receipt.QUARANTINED
+    assert receipt is ReceiveResult.QUARANTINED
     [shown] = await held(tree.region)
     assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REJECTED, ZONE_CONTROL)
     request = controller_pb2.DecideUnappliedBatchRequest(name=shown.name, reason="forged")

@@ -9,7 +9,7 @@ from federation.events import aspects
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import MAX_RUN_BYTES, Receipt
+from federation.writes.receive import MAX_RUN_BYTES, ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -55,10 +55,10 @@ def sealed(
 def test_run_is_accepted_once(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     proposal = proposal_of(root)
-    assert proposal.receive("x", last_run(region)) is Receipt.ACCEPTED
-    assert proposal.receive("x", last_run(region)) is Receipt.DUPLICATE
+    assert proposal.receive("x", last_run(region)) is ReceiveResult.ACCEPTED
+    assert proposal.receive("x", last_run(region)) is ReceiveResult.DUPLICATE
     root.receive_from(region)
-    assert root.submit(lambda p: p.receive("x", last_run(region))) is Receipt.DUPLICATE
+    assert root.submit(lambda p: p.receive("x", last_run(region))) is ReceiveResult.DUPLICATE
 
 
 def test_runs_of_one_stream_may_share_a_commit(root: MemoryController, region: MemoryController) -> None:
@@ -66,8 +66,8 @@ def test_runs_of_one_stream_may_share_a_commit(root: MemoryController, region: M
     first = last_run(region)
     region.write_policy("region-a", "v2")
     second = last_run(region)
-    receipts = root.submit(lambda p: [p.receive("x", first), p.receive("x", second)])
-    assert receipts == [Receipt.ACCEPTED, Receipt.ACCEPTED]
+    results = root.submit(lambda p: [p.receive("x", first), p.receive("x", second)])
+    assert results == [ReceiveResult.ACCEPTED, ReceiveResult.ACCEPTED]
     winner = root.state.winner(POLICY)
     assert winner is not None
     assert winner.body().version == "v2"
@@ -92,13 +92,13 @@ def test_run_after_a_gap_is_not_accepted(root: MemoryController, region: MemoryC
     region.write_policy("region-a", "v1")
     region.write_policy("region-a", "v2")
     proposal = proposal_of(root)
-    assert proposal.receive("x", last_run(region)) is Receipt.GAP
+    assert proposal.receive("x", last_run(region)) is ReceiveResult.GAP
     assert proposal.is_empty
 
 
 def refusal(controller: MemoryController, run: event_pb2.Run) -> str:
     """Why a run is kept without effect."""
-    assert controller.submit(lambda p: p.receive("a peer", run)) is Receipt.QUARANTINED
+    assert controller.submit(lambda p: p.receive("a peer", run)) is ReceiveResult.QUARANTINED
     [refused] = controller.commits[-1].quarantined
     assert refused.peer == "a peer"
     assert refused.run.stream == run.stream
@@ -111,7 +111,7 @@ def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, 
     changed.CopyFrom(last_run(region))
     changed.events[0] += b"\x12\x01x"
     # Its seal is good: it was damaged on the way, or a log was set back.
-    assert root.submit(lambda p: p.receive("x", changed)) is Receipt.GAP
+    assert root.submit(lambda p: p.receive("x", changed)) is ReceiveResult.GAP
     changed.seal.signature = bytes(64)
     assert refusal(root, changed) == "CHAIN_MISMATCH"
 
@@ -139,7 +139,7 @@ def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     event = event_pb2.Event(subject="nodes/n1", node_spec=node_pb2.NodeSpec())
     run = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     # The session ends, and positions are compared anew.
-    assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.GAP
+    assert region.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.GAP
     forged = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     forged.seal.signature = bytes(64)
     assert refusal(region, forged) == "OWN_STREAM_AHEAD"
@@ -151,9 +151,9 @@ def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_know
     region.write_policy("region-a", "v1")
     run = last_run(region)
     successor = MemoryController(region.name, "region-a", root.root_signer, incarnation="2")
-    assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.KEY_AWAITED
+    assert successor.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.KEY_AWAITED
     successor.receive_from(root)
-    assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.ACCEPTED
+    assert successor.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.ACCEPTED
     assert successor.state.winner(POLICY) is not None
     assert dict(successor.replayed().table.items()) == dict(successor.state.table.items())
 

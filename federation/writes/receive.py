@@ -47,7 +47,7 @@ MAX_UNAPPLIED_BYTES = 8 * 1024 * 1024
 MAX_BLOCKED_STREAMS = 1_024
 
 
-class Receipt(enum.Enum):
+class ReceiveResult(enum.Enum):
     """The outcome of receiving a run."""
 
     ACCEPTED = "ACCEPTED"
@@ -76,7 +76,7 @@ class StreamHead(NamedTuple):
 class RunDecision(NamedTuple):
     """The result of checking a received run."""
 
-    receipt: Receipt
+    result: ReceiveResult
     #: The run, trimmed to its new events if it was accepted.
     run: event_pb2.Run
     #: The quarantine reason, if any.
@@ -119,38 +119,38 @@ def check_received_run(
     if run.first_sequence > head.received + 1:
         if peer == stream.origin.controller and _is_closed(peer, stream, head, state):
             # The preceding run was rejected too. Keep this one as evidence, so that its writes are reported.
-            return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
-        return RunDecision(Receipt.GAP, run)
+            return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_SEALED)
+        return RunDecision(ReceiveResult.GAP, run)
     is_own_stream = stream.origin.controller == writer.controller
     if is_own_stream and is_above_writer(state, stream):
         # Once stored, a controller's own events are applied without checks.
-        return RunDecision(Receipt.QUARANTINED, run, OUT_OF_SCOPE)
+        return RunDecision(ReceiveResult.QUARANTINED, run, OUT_OF_SCOPE)
     keys = state.keys
     if is_own_stream and state.can_await_grant(stream.origin) and not keys.has_key(writer.controller, run.seal.key_id):
-        return RunDecision(Receipt.KEY_AWAITED, run)
+        return RunDecision(ReceiveResult.KEY_AWAITED, run)
     if is_own_stream and stream.origin.incarnation >= writer.incarnation:
         return _classify_mismatched_run(peer, stream, run, state, OWN_STREAM_AHEAD)
     run = trim_run(run, head.received)
     if verification is None or verification.run is not run or verification.previous_hash != head.chain_hash:
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
     if is_collapsed(run) and state.limit(stream) and not can_vouch_for(peer, stream, state):
-        return RunDecision(Receipt.QUARANTINED, run, EVENTS_REMOVED)
+        return RunDecision(ReceiveResult.QUARANTINED, run, EVENTS_REMOVED)
     if not verification.is_chain_valid:
         return _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH)
     verified = keys.has_key(stream.origin.controller, run.seal.key_id)
     if verified and not verification.is_seal_valid and not keys.is_seal_valid(stream, run.seal):
-        return RunDecision(Receipt.QUARANTINED, run, "SEAL_INVALID")
+        return RunDecision(ReceiveResult.QUARANTINED, run, "SEAL_INVALID")
     if not verified and is_own_stream:
         # The peer is returning local events after a rollback, and their key grant has not arrived yet.
-        return RunDecision(Receipt.KEY_AWAITED, run)
+        return RunDecision(ReceiveResult.KEY_AWAITED, run)
     if not verified and _is_outside_peer_subtree(peer, stream.origin.controller, writer, state):
         known_generations = (FIRST_INCARNATION, *keys.list_generations(stream.origin.controller))
         is_grant_missing = get_generation(stream.origin.incarnation) not in known_generations
         if is_grant_missing or peer not in state.authority.controllers_on_path(stream.domain):
-            return RunDecision(Receipt.KEY_AWAITED, run)
-        return RunDecision(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
+            return RunDecision(ReceiveResult.KEY_AWAITED, run)
+        return RunDecision(ReceiveResult.QUARANTINED, run, "KEY_UNKNOWN")
     if verification.writes is None:
-        return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")
+        return RunDecision(ReceiveResult.QUARANTINED, run, "UNDECODABLE")
     rejection_reason = _permanent_rejection_reason(stream, run, state)
     if is_own_stream and not rejection_reason and _is_undeclared_overrun(stream, run.seal, state):
         rejection_reason = KEY_SUPERSEDED
@@ -159,19 +159,19 @@ def check_received_run(
         or may_child_return(state, writer.incarnation, stream, run.seal.key_id, wall_ms)
     )
     if rejection_reason and not is_returned:
-        return RunDecision(Receipt.QUARANTINED, run, rejection_reason)
+        return RunDecision(ReceiveResult.QUARANTINED, run, rejection_reason)
     if _is_closed(peer, stream, head, state):
-        return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
+        return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_SEALED)
     if not head.received and _exceeds_grant(stream.origin, state, verified=verified):
-        return RunDecision(Receipt.QUARANTINED, run, GENERATION_NOT_GRANTED)
+        return RunDecision(ReceiveResult.QUARANTINED, run, GENERATION_NOT_GRANTED)
     if is_stream_full(state, stream):
-        return RunDecision(Receipt.NO_SPACE, run)
+        return RunDecision(ReceiveResult.NO_SPACE, run)
     if stream not in state.streams and not (
         _can_add_stream(stream, state, verified=verified)
         or (not verified and is_genesis_run(stream, run.seal, verification.writes[0], keys))
     ):
-        return RunDecision(Receipt.NO_SPACE, run)
-    return RunDecision(Receipt.ACCEPTED, run, "", verification.writes, verified)
+        return RunDecision(ReceiveResult.NO_SPACE, run)
+    return RunDecision(ReceiveResult.ACCEPTED, run, "", verification.writes, verified)
 
 
 def is_stream_full(state: FederationState, stream: StreamId) -> bool:
@@ -249,12 +249,12 @@ def _check_duplicate(
     """Checks a run whose sequence numbers are already in the log. It is either a duplicate or a fork."""
     is_last = run.seal.sequence == head.received
     if is_last and run.seal.chain_hash == head.chain_hash:
-        return RunDecision(Receipt.DUPLICATE, run)
+        return RunDecision(ReceiveResult.DUPLICATE, run)
     if state.validity.truncations.has_adopted_from(stream, peer):
-        return RunDecision(Receipt.GAP, run)
-    if is_last and _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH).receipt is Receipt.GAP:
-        return RunDecision(Receipt.GAP, run)
-    return RunDecision(Receipt.DUPLICATE, run)
+        return RunDecision(ReceiveResult.GAP, run)
+    if is_last and _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH).result is ReceiveResult.GAP:
+        return RunDecision(ReceiveResult.GAP, run)
+    return RunDecision(ReceiveResult.DUPLICATE, run)
 
 
 def _classify_mismatched_run(
@@ -279,8 +279,8 @@ def _classify_mismatched_run(
         is_genuine = not own_domains or is_upstream or writer in (state.controller, peer)
     if is_genuine and state.limit(stream) is not None:
         # Neither side may have the fork that the revocation refers to, in which case reconnecting would loop forever.
-        return RunDecision(Receipt.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason)
-    return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
+        return RunDecision(ReceiveResult.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason)
+    return RunDecision(ReceiveResult.GAP if is_genuine else ReceiveResult.QUARANTINED, run, reason)
 
 
 def can_vouch_for(peer: str, stream: StreamId, state: FederationState) -> bool:
