@@ -25,7 +25,7 @@ from tests.hostile.documents import certificates, chains, envelopes, requests, s
 from tests.hostile.mutations import mutated
 from tests.hostile.newcomers import newcomers
 from tests.hostile.runs import runs
-from tests.hostile.streams import deposits, returning_nodes
+from tests.hostile.streams import buffered_reports, returning_nodes
 from tests.hostile.tokens import peoples_tokens
 from tools.benchmarks.report import report, rounded, say
 
@@ -86,7 +86,7 @@ KINDS: Mapping[str, Kind] = {
     "chain": Kind(chains, 1_000),
     "request": Kind(requests, 1_000),
     "link": Kind(returning_nodes, 2_000),
-    "deposit": Kind(deposits, 800),
+    "buffered_reports": Kind(buffered_reports, 800),
     "token": Kind(peoples_tokens, 1_000),
     "enrollment": Kind(newcomers, 1_200),
 }

@@ -46,12 +46,12 @@ MAX_INSERTED = 256
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One damaged frame. `kind` is hello, proof, replay or deposit."""
+    """One damaged frame. `kind` is hello, proof, replay or buffered batch."""
 
     number: int
     kind: str
     mutation: str
-    #: Serialised `ConnectRequest`; for a deposit, `RelayLinkServiceConnectRequest`.
+    #: Serialised `ConnectRequest`; for a buffered batch, `RelayLinkServiceConnectRequest`.
     frame: bytes
     original: bytes
 
@@ -65,7 +65,7 @@ def mutations(count: int, seed: int) -> Iterator[Case]:
     for number in range(count):
         kind = kinds[number % len(kinds)]
         original = genuine[kind]
-        if kind in ("replay", "deposit") and chance.random() < 0.5:
+        if kind in ("replay", "buffered_reports") and chance.random() < 0.5:
             name = chance.choice(sorted(_CHUNK_MUTATIONS))
             frame = _mutated_chunk(kind, original, _CHUNK_MUTATIONS[name], chance)
         else:
@@ -77,8 +77,8 @@ def mutations(count: int, seed: int) -> Iterator[Case]:
 def evaluate(case: Case) -> str:
     """Returns why the controller's checks refuse a frame, or "ACCEPTED". Never raises."""
     try:
-        if case.kind == "deposit":
-            return _judge_deposit(relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame))
+        if case.kind == "buffered_reports":
+            return _judge_buffered_reports(relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame))
         request = nodelink_pb2.ConnectRequest.FromString(case.frame)
     except DecodeError:
         return "UNDECODABLE"
@@ -97,9 +97,9 @@ def says_the_same(case: Case) -> bool:
     """Returns whether a damaged frame still means the same as the original. Protobuf can encode the same message in
     many ways.
     """
-    if case.kind == "deposit":
-        frame = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame).deposit
-        meant = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.original).deposit
+    if case.kind == "buffered_reports":
+        frame = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame).buffered_reports
+        meant = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.original).buffered_reports
         words = (frame.node, frame.source) == (meant.node, meant.source)
         return words and content(frame.batch) == content(meant.batch)
     request = nodelink_pb2.ConnectRequest.FromString(case.frame)
@@ -135,7 +135,7 @@ def _chunk(sign: Callable[[int, bytes], bytes]) -> nodelink_pb2.ReplayChunk:
 
 
 def originals() -> dict[str, bytes]:
-    """Returns a valid, serialised frame of each kind: hello, proof, replay and deposit."""
+    """Returns a valid, serialised frame of each kind: hello, proof, replay and buffered batch."""
     hello = nodelink_pb2.AgentHello(
         node=NODE,
         source=SOURCE,
@@ -147,14 +147,14 @@ def originals() -> dict[str, bytes]:
     )
     signed = _KEY.sign(proof_message(CONTROLLER, NODE, SOURCE, RUN, NONCE))
     batch = _chunk(custody_message)
-    deposit = relay_pb2.Deposit(node=NODE, source=SOURCE, batch=batch)
+    buffered_reports = relay_pb2.BufferedReports(node=NODE, source=SOURCE, batch=batch)
     messages: dict[str, Message] = {
         "hello": nodelink_pb2.ConnectRequest(hello=hello),
         "proof": nodelink_pb2.ConnectRequest(proof=nodelink_pb2.AgentProof(signature=signed)),
         "replay": nodelink_pb2.ConnectRequest(
             replay_chunk=_chunk(lambda last, head: replay_end_message(TOKEN, last, 0, head))
         ),
-        "deposit": relay_pb2.RelayLinkServiceConnectRequest(deposit=deposit),
+        "buffered_reports": relay_pb2.RelayLinkServiceConnectRequest(buffered_reports=buffered_reports),
     }
     return {kind: message.SerializeToString() for kind, message in messages.items()}
 
@@ -254,9 +254,9 @@ def _mutated_chunk(
     kind: str, original: bytes, mutate: Callable[[nodelink_pb2.ReplayChunk, random.Random], None], chance: random.Random
 ) -> bytes:
     message: relay_pb2.RelayLinkServiceConnectRequest | nodelink_pb2.ConnectRequest
-    if kind == "deposit":
+    if kind == "buffered_reports":
         message = relay_pb2.RelayLinkServiceConnectRequest.FromString(original)
-        chunk = message.deposit.batch
+        chunk = message.buffered_reports.batch
     else:
         message = nodelink_pb2.ConnectRequest.FromString(original)
         chunk = message.replay_chunk
@@ -322,15 +322,17 @@ def _judge_chunk(
     return "ACCEPTED"
 
 
-def _judge_deposit(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
-    deposit, batch = request.deposit, request.deposit.batch
-    if not request.HasField("deposit"):
+def _judge_buffered_reports(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
+    buffered_reports, batch = request.buffered_reports, request.buffered_reports.batch
+    if not request.HasField("buffered_reports"):
         return "OUT_OF_PLACE"
     if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
         return "NOT_TAKEN"
     if not batch.signature:
         return "SIGNATURE_INVALID"
-    return _judge_chunk(batch, _is_batch_signed, deposit.source, deposit.node, int(batch.first_sequence))
+    return _judge_chunk(
+        batch, _is_batch_signed, buffered_reports.source, buffered_reports.node, int(batch.first_sequence)
+    )
 
 
 def content(chunk: nodelink_pb2.ReplayChunk) -> tuple[list[bytes], int]:

@@ -183,32 +183,32 @@ def _parted(data: bytes) -> list[bytes] | None:
     return frames
 
 
-class _Deposits(InProcess):
+class _BufferedReports(InProcess):
     """Reports of a node that a relay stored."""
 
     def __init__(self) -> None:
-        self.originals: Sequence[bytes] = [links.originals()["deposit"]]
+        self.originals: Sequence[bytes] = [links.originals()["buffered_reports"]]
 
     def crafted(self) -> Iterator[bytes]:
         for field, value in (("node", "n2"), ("source", "s2"), ("node", ""), ("source", "s" * 200)):
             request = relay_pb2.RelayLinkServiceConnectRequest.FromString(self.originals[0])
-            setattr(request.deposit, field, value)
+            setattr(request.buffered_reports, field, value)
             yield request.SerializeToString()
         for case in links.mutations(CRAFTED, SEED):
-            if case.kind == "deposit":
+            if case.kind == "buffered_reports":
                 yield case.frame
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         try:
-            return links.says_the_same(links.Case(0, "deposit", "", data, original))
+            return links.says_the_same(links.Case(0, "buffered_reports", "", data, original))
         except DecodeError:
             return False
 
     def take(self, data: bytes) -> str:
-        return links.evaluate(links.Case(0, "deposit", "", data, self.originals[0]))
+        return links.evaluate(links.Case(0, "buffered_reports", "", data, self.originals[0]))
 
     def is_genuine(self, original: bytes) -> bool:
         return self.take(original) == "ACCEPTED"
 
 
-returning_nodes, deposits = map(made, (_ReturningNodes, _Deposits))
+returning_nodes, buffered_reports = map(made, (_ReturningNodes, _BufferedReports))

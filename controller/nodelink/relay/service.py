@@ -23,7 +23,7 @@ from controller.nodelink.handshake import (
 )
 from controller.nodelink.link import NOT_LEADER_MESSAGE, build_goodbye
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.relay.deposits import DepositHandler
+from controller.nodelink.relay.buffered_reports import BufferedReportsHandler
 from controller.nodelink.relay.stream import MAX_MESSAGE_BYTES, MAX_NODES_PER_RELAY, RelayStream
 from controller.nodelink.reports import LinkProtocolError
 from controller.nodelink.suspended_fragments import SuspendedFragments
@@ -44,8 +44,8 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 #: Maximum number of connected relays. Each may carry thousands of nodes.
 MAX_RELAYS = 1_000
 
-#: Maximum number of deposits that one relay may have in flight.
-MAX_CONCURRENT_DEPOSITS = 4
+#: Maximum number of buffered batches that one relay may have in flight.
+MAX_CONCURRENT_UPLOADS = 4
 
 #: Retry delay for a relay that is rejected because of a controller-side problem.
 BUSY_RETRY_S = 5.0
@@ -57,7 +57,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
         self._replica = link_manager.replica
-        self._deposits = DepositHandler(link_manager)
+        self._buffered_reports = BufferedReportsHandler(link_manager)
         #: There are few relays, so their heartbeat interval is not scaled with the node count.
         self._timing = replace(link_manager.links.timing, nodes=0)
         self._suspended_fragments = SuspendedFragments(MAX_MESSAGE_BYTES)
@@ -177,9 +177,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
     async def _read(self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request]) -> None:
         """Reads the stream until it closes or fails, and records the reason."""
         try:
-            async with asyncio.TaskGroup() as deposit_tasks:
+            async with asyncio.TaskGroup() as upload_tasks:
                 with contextlib.suppress(StopAsyncIteration):
-                    await self._read_frames(stream, journal, requests, deposit_tasks)
+                    await self._read_frames(stream, journal, requests, upload_tasks)
             stream.mark_disconnected()
         except* (LinkProtocolError, FragmentError) as protocol_errors:
             cause = str(protocol_errors.exceptions[0])
@@ -191,7 +191,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             stream.close(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
 
     async def _read_frames(
-        self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request], deposit_tasks: asyncio.TaskGroup
+        self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request], upload_tasks: asyncio.TaskGroup
     ) -> None:
         async for received in requests:
             if stream.is_closed:
@@ -204,13 +204,13 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                     stream.handle_heartbeats(request.heartbeats, now_s)
                 case "requests":
                     await stream.handle_requests(request.requests)
-                case "deposit":
-                    if stream.deposit_count >= MAX_CONCURRENT_DEPOSITS:
+                case "buffered_reports":
+                    if stream.upload_count >= MAX_CONCURRENT_UPLOADS:
                         raise LinkProtocolError(
-                            f"too many concurrent report batches from the relay (limit {MAX_CONCURRENT_DEPOSITS})"
+                            f"too many concurrent report batches from the relay (limit {MAX_CONCURRENT_UPLOADS})"
                         )
-                    stream.deposit_count += 1
-                    deposit_tasks.create_task(self._handle_deposit(stream, journal, request.deposit))
+                    stream.upload_count += 1
+                    upload_tasks.create_task(self._handle_buffered_reports(stream, journal, request.buffered_reports))
                 case "goodbye":
                     return
                 case "hello":
@@ -218,9 +218,11 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case _:
                     raise LinkProtocolError("received an empty or unsupported frame from the relay")
 
-    async def _handle_deposit(self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit) -> None:
+    async def _handle_buffered_reports(
+        self, stream: RelayStream, journal: Journal, buffered_reports: relay_pb2.BufferedReports
+    ) -> None:
         try:
-            ack = await self._deposits.handle(stream.relay, stream.peer, journal, deposit)
+            ack = await self._buffered_reports.handle(stream.relay, stream.peer, journal, buffered_reports)
         finally:
-            stream.deposit_count -= 1
-        stream.respond(Response(deposit=ack))
+            stream.upload_count -= 1
+        stream.respond(Response(buffered_reports=ack))

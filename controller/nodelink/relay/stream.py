@@ -30,7 +30,7 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 MAX_BATCH_FRAMES = 1000
 
 
-#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a batch or deposit.
+#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a batch or buffered batch.
 MAX_MESSAGE_BYTES = 2 * MAX_FRAME_BYTES
 
 #: Approximate size of a signed challenge, including its certificates.
@@ -42,9 +42,9 @@ HEARTBEATS_LATE_S = 1.0
 #: Outbox capacity. When the outbox is full, frames queue in the per-node links, which have their own limits.
 MAX_OUTBOX_FRAMES = 4 * MAX_BATCH_FRAMES
 
-#: Maximum number of queued responses to the relay itself: about 50 seconds of heartbeat and deposit acknowledgements
-#: for the largest relay. A healthy relay times out long before that. On overflow the stream is closed. Nothing is lost,
-#: because the relay resends its buffered reports.
+#: Maximum number of queued responses to the relay itself: about 50 seconds of heartbeat and buffered batch
+#: acknowledgements for the largest relay. A healthy relay times out long before that. On overflow the stream is closed.
+#: Nothing is lost, because the relay resends its buffered reports.
 MAX_QUEUED_RESPONSES = 1024
 
 #: Retry delay for a relay that read too slowly.
@@ -116,7 +116,7 @@ class RelayStream:
         self.source = hello.source
         self.heard_s = now_s
         self.flow: Flow[Response, Request] = Flow(Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES))
-        self.deposit_count = 0
+        self.upload_count = 0
         self.peer = peer
         self._link_manager = link_manager
         self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)

@@ -59,10 +59,10 @@ MAX_UNWRITTEN_BATCHES = 1024
 MAX_SEQUENCE = 2**62
 """Maximum report sequence number to store. No real agent reaches it, and it fits a signed 64-bit column."""
 
-MAX_CONCURRENT_DEPOSITS = 4
+MAX_CONCURRENT_UPLOADS = 4
 """Protocol limit on the number of stored batches offered to the controller concurrently."""
 
-DEPOSIT_WAIT_S = 3.0
+UPLOAD_WAIT_S = 3.0
 """How long a node waits for its stored batch to be delivered before it sends the same reports itself.
 
 On a high-latency link, delivering all of a site's batches takes many round trips.
@@ -281,7 +281,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _wait_for_stored_batch(self, node: str, source: str) -> None:
         """Waits until a node's stored batch has been offered to the controller, or skipped."""
         while (offered := self._blocked_nodes.get(node)) is not None:
-            await wait_for_any(offered, timeout_s=DEPOSIT_WAIT_S)
+            await wait_for_any(offered, timeout_s=UPLOAD_WAIT_S)
             if node in self._blocked_nodes and (node, source) in self._queued_batches:
                 self._queued_batches.remove((node, source))
                 self._skipped_batches.add((node, source))
@@ -299,7 +299,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     self._skipped_batches.discard(key)
 
     async def _forward_stored_batches(self, batch_keys: list[tuple[str, str]]) -> None:
-        slots, blocked_nodes = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked_nodes
+        slots, blocked_nodes = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS), self._blocked_nodes
 
         async def forward(node: str, source: str) -> None:
             try:
@@ -320,7 +320,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         batch = self._store.get_batch(node, source)
         if batch is None:
             return
-        ack = await self.upstream.deposit(relay_pb2.Deposit(node=node, source=source, batch=batch))
+        ack = await self.upstream.send_buffered_reports(
+            relay_pb2.BufferedReports(node=node, source=source, batch=batch)
+        )
         if ack is None:
             return
         self._store.acknowledge(node, source, ack.sequence)

@@ -163,7 +163,7 @@ class RelaySession:
         self._free_indices: list[int] = []
         self._next_index = 0
         self._frames: FairQueue[relay_pb2.RelayedRequest] = FairQueue()
-        self._deposits: deque[relay_pb2.Deposit] = deque()
+        self._buffered_reports: deque[relay_pb2.BufferedReports] = deque()
         #: The node indices in the most recently started batch of frames.
         self._last_indices: set[int] = set()
         self._heartbeats: dict[int, nodelink_pb2.AgentHeartbeat] = {}
@@ -231,9 +231,9 @@ class RelaySession:
         self._frames.put(relay_pb2.RelayedRequest(node=index, closed=close_notice))
         self._wake()
 
-    def deposit(self, deposit: relay_pb2.Deposit) -> None:
+    def send_buffered_reports(self, buffered_reports: relay_pb2.BufferedReports) -> None:
         """Queues a batch of buffered reports for the controller. The caller must limit the number of queued batches."""
-        self._deposits.append(deposit)
+        self._buffered_reports.append(buffered_reports)
         self._wake()
 
     # Messages to the controller.
@@ -260,9 +260,9 @@ class RelaySession:
         flow = self._flow
         if not flow.has_capacity:
             return None
-        if self._deposits and (self._last_indices or not self._frames):
+        if self._buffered_reports and (self._last_indices or not self._frames):
             self._last_indices = set()
-            return flow.send(Request(deposit=self._deposits.popleft()), now_s)
+            return flow.send(Request(buffered_reports=self._buffered_reports.popleft()), now_s)
         if not self._frames:
             return None
         max_bytes = flow.fragment_bytes
@@ -304,8 +304,9 @@ class RelaySession:
 
     # Messages from the controller.
 
-    def receive(self, response: Response, now_s: float) -> relay_pb2.DepositAck | None:
-        """Routes a controller message's frames to their nodes. Returns the message's `DepositAck`, if it has one.
+    def receive(self, response: Response, now_s: float) -> relay_pb2.BufferedReportsAck | None:
+        """Routes a controller message's frames to their nodes. Returns the message's `BufferedReportsAck`, if it has
+        one.
 
         Raises `RelaySessionBroken`.
         """
@@ -317,8 +318,8 @@ class RelaySession:
         match response.WhichOneof("kind"):
             case "fragment" | "receipt":
                 pass
-            case "deposit":
-                return response.deposit
+            case "buffered_reports":
+                return response.buffered_reports
             case "heartbeats":
                 if batch := self._unanswered_heartbeats.pop(response.heartbeats.number, None):
                     self._flow.record_round_trip(now_s - batch.sent_s, now_s)

@@ -32,7 +32,7 @@ from souverix.trust.channels import ClientTls
 BATCH_DELAY_S = 0.02
 """Delay before sending, so that frames from many nodes share a message. It is short compared to a round trip."""
 
-DEPOSIT_TIMEOUT_S = 60.0
+UPLOAD_TIMEOUT_S = 60.0
 """Timeout for a stored batch's acknowledgement, extended while fragments make progress. The next session retries."""
 
 _OPTIONS = channel_options(MAX_MESSAGE_BYTES)
@@ -68,7 +68,7 @@ class Upstream:
         self._capacity_available = asyncio.Event()
         self._flow = new_flow()
         self._was_linked = False
-        self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
+        self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.BufferedReportsAck | None]] = {}
 
     async def wait_for_capacity(self) -> None:
         """Waits until the session can queue more frames or has closed."""
@@ -76,21 +76,23 @@ class Upstream:
             self._capacity_available.clear()
             await self._capacity_available.wait()
 
-    async def deposit(self, deposit: relay_pb2.Deposit) -> relay_pb2.DepositAck | None:
+    async def send_buffered_reports(
+        self, buffered_reports: relay_pb2.BufferedReports
+    ) -> relay_pb2.BufferedReportsAck | None:
         """Sends a stored batch and returns the controller's acknowledgement, or None if none arrives.
 
         Only one batch per node and source may be in flight.
         """
         if (session := self.session) is None:
             return None
-        key = (deposit.node, deposit.source)
+        key = (buffered_reports.node, buffered_reports.source)
         ack = self._pending_acks[key] = asyncio.Future()
-        session.deposit(deposit)
+        session.send_buffered_reports(buffered_reports)
         try:
-            remaining_s = DEPOSIT_TIMEOUT_S
+            remaining_s = UPLOAD_TIMEOUT_S
             while remaining_s > 0 and not ack.done():
                 await asyncio.wait({ack}, timeout=remaining_s)
-                remaining_s = session.last_progress_s + DEPOSIT_TIMEOUT_S - self._now_s()
+                remaining_s = session.last_progress_s + UPLOAD_TIMEOUT_S - self._now_s()
             return ack.result() if ack.done() else None
         finally:
             self._pending_acks.pop(key, None)

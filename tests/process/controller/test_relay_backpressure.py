@@ -13,11 +13,11 @@ from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import relay_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.buffered_report_steps import answered, buffered_reports
+from tests.unit.controller.nodelink.buffered_report_steps import behind as behind
 from tests.unit.controller.nodelink.conftest import directory as directory
 from tests.unit.controller.nodelink.conftest import relay as relay
 from tests.unit.controller.nodelink.conftest import served as served
-from tests.unit.controller.nodelink.deposit_steps import answered, deposit
-from tests.unit.controller.nodelink.deposit_steps import behind as behind
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, report
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -32,8 +32,8 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
     [stream] = served.host.relay_links.streams.values()
     # More than a connection holds that nobody reads from. Only answers bypass the send window.
     for _ in range(FRAMES):
-        stream.respond(relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES}))
-    await relay.say(deposit=deposit(report(1, "v1")))
+        stream.respond(relay_pb2.RelayLinkServiceConnectResponse(buffered_reports={"problem": "x" * FRAME_BYTES}))
+    await relay.say(buffered_reports=buffered_reports(report(1, "v1")))
     await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0
     async with asyncio.timeout(DEADLINE_S):
@@ -46,6 +46,6 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
     again = ScriptedRelay(served)
     await again.greet()
     offset = served.replica.state.next_offset
-    ack = await answered(again, deposit(report(1, "v1")))
+    ack = await answered(again, buffered_reports(report(1, "v1")))
     assert (ack.sequence, ack.problem) == (1, "")
     assert served.replica.state.next_offset == offset

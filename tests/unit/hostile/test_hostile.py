@@ -23,7 +23,7 @@ QUICK = {
     "chain": 200,
     "request": 200,
     "link": 1_500,
-    "deposit": 500,
+    "buffered_reports": 500,
     "token": 300,
     "enrollment": 700,
 }
@@ -52,7 +52,7 @@ def test_skipped_signature_check_is_detected(tmp_path: Path, monkeypatch: pytest
         # A node is shown live that did not prove itself, or whose backlog is not what it recorded.
         ("link", "tests.hostile.links.Ed25519Verifier.verify", lambda *_: True),
         ("link", "controller.nodelink.staging.StagedBacklog.verify_final_signature", lambda *_: None),
-        ("deposit", "controller.nodelink.staging.StagedBacklog.verify_custody_signature", lambda *_: None),
+        ("buffered_reports", "controller.nodelink.staging.StagedBacklog.verify_custody_signature", lambda *_: None),
         ("token", "jwt.api_jws.PyJWS._verify_signature", lambda *_, **__: None),
         ("token", "souverix.trust.tokens._check_validity_period", lambda *_: NOW),
         ("enrollment", "controller.fleet.enrollment.tokens.check_active", lambda *_: None),

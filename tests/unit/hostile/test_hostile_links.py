@@ -20,7 +20,7 @@ def test_no_frame_with_altered_content_is_accepted() -> None:
     # Each check has had its say, or the mutations are none.
     for reason in ("CHAIN_BROKEN", "SEQUENCE_BROKEN", "SIGNATURE_INVALID", "UNDECODABLE", "CHUNK_MISSING"):
         assert verdicts["replay", reason], reason
-    assert verdicts["deposit", "SIGNATURE_INVALID"]
+    assert verdicts["buffered_reports", "SIGNATURE_INVALID"]
     assert verdicts["proof", "PROOF_FAILED"]
     assert verdicts["hello", "LINK_END_PROTOCOL_ERROR"]
     assert not verdicts["hello", "ACCEPTED"]

@@ -52,8 +52,8 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:
             batch.tls_key_hash = compute_certificate_key_hash(own.leaf)
-        await site.relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
-        assert (await site.relay.hear_kind("deposit")).sequence == taken
+        await site.relay.say(buffered_reports=relay_pb2.BufferedReports(node="n1", source="s1", batch=batch))
+        assert (await site.relay.hear_kind("buffered_reports")).sequence == taken
 
 
 async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(site: Site) -> None:

@@ -66,14 +66,16 @@ async def replayed(served: Controller, reports: list[Report]) -> None:
     await leave(served, agent)
 
 
-async def deposited(served: Controller, reports: list[Report]) -> None:
+async def buffered(served: Controller, reports: list[Report]) -> None:
     relay = ScriptedRelay(served)
     await relay.greet()
     await relay.bring(0, "n1", "s1")
     await recorded_of(served, "n1")
     await relay.close(0)
-    await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch_of("n1", "s1", *reports)))
-    assert (await relay.hear_kind("deposit")).sequence == reports[-1].sequence
+    await relay.say(
+        buffered_reports=relay_pb2.BufferedReports(node="n1", source="s1", batch=batch_of("n1", "s1", *reports))
+    )
+    assert (await relay.hear_kind("buffered_reports")).sequence == reports[-1].sequence
 
 
 async def leave(served: Controller, agent: ScriptedAgent) -> None:
@@ -91,7 +93,7 @@ async def was_last_heard(served: Controller, ago_ms: int) -> None:
     )
 
 
-WAYS = pytest.mark.parametrize("send", [live, replayed, deposited])
+WAYS = pytest.mark.parametrize("send", [live, replayed, buffered])
 
 
 @WAYS
@@ -178,8 +180,8 @@ async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(directory:
         relay = ScriptedRelay(served)
         await relay.greet()
         batch = batch_of("n1", "s1", *events(64))
-        await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
-        assert (await relay.hear_kind("deposit")).sequence == 64
+        await relay.say(buffered_reports=relay_pb2.BufferedReports(node="n1", source="s1", batch=batch))
+        assert (await relay.hear_kind("buffered_reports")).sequence == 64
         await replayed(served, events(300, first=65))
         assert (reports_written(served), counts(served)) == (364, None)
 

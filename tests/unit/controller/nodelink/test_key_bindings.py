@@ -207,29 +207,29 @@ async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     assert incident(served).HasField("resolve_time") or await until(lambda: incident(served).HasField("resolve_time"))
 
 
-def deposit(version: str) -> relay_pb2.Deposit:
+def buffered_reports(version: str) -> relay_pb2.BufferedReports:
     state = node_pb2.ActualState(components=running_app(version))
     report = nodelink_pb2.Report(sequence=1, actual_state=state)
-    return relay_pb2.Deposit(node="n1", source="s-n1", batch=batch_of("n1", "s-n1", report))
+    return relay_pb2.BufferedReports(node="n1", source="s-n1", batch=batch_of("n1", "s-n1", report))
 
 
-async def test_deposit_signed_with_an_endorsed_key_is_accepted(
+async def test_buffered_reports_signed_with_an_endorsed_key_is_accepted(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
     await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
-    await relay.say(deposit=deposit("v1"))
-    ack = await relay.hear_kind("deposit")
+    await relay.say(buffered_reports=buffered_reports("v1"))
+    ack = await relay.hear_kind("buffered_reports")
     assert (ack.sequence, ack.problem) == (1, "")
     # As if the key had been pinned in plaintext, and the node had not come by TLS since.
     first_use = reconnect_pb2.AgentKey(public_key=key_of("n1").public_key)
     await served.submit(lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test"))
-    await relay.say(deposit=deposit("v1"))
-    assert "is not bound to a certificate" in (await relay.hear_kind("deposit")).problem
+    await relay.say(buffered_reports=buffered_reports("v1"))
+    assert "is not bound to a certificate" in (await relay.hear_kind("buffered_reports")).problem
 
 
-async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
+async def test_buffered_reports_is_rejected_once_the_nodes_certificates_are_revoked(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
@@ -241,8 +241,8 @@ async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
     await served.submit(
         lambda p: p.write(ROOT, "revocations/identity-node-n1", REVOCATION, spec, principal="user:admin")
     )
-    await relay.say(deposit=deposit("v1"))
-    ack = await relay.hear_kind("deposit")
+    await relay.say(buffered_reports=buffered_reports("v1"))
+    ack = await relay.hear_kind("buffered_reports")
     assert (ack.sequence, "was revoked" in ack.problem) == (0, True)
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     later = served.leaf(Kind.NODE, "n1", at=utc_now() + timedelta(seconds=10))
@@ -250,14 +250,14 @@ async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
     assert pinned(served).certificate == fingerprint(later.leaf)
 
 
-async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
+async def test_buffered_reports_is_checked_against_all_past_certificates_of_its_node(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     """Its key was vouched for by one certificate; the one that is revoked may be of the line of that, or another."""
 
     async def problem() -> str:
-        await relay.say(deposit=deposit("v1"))
-        return str((await relay.hear_kind("deposit")).problem)
+        await relay.say(buffered_reports=buffered_reports("v1"))
+        return str((await relay.hear_kind("buffered_reports")).problem)
 
     async def revoke(certificate: Credentials, principal: str = "") -> None:
         spec = revocation_pb2.RevocationSpec(reason="stolen", principal=principal)
@@ -371,7 +371,7 @@ async def test_plaintext_connection_requires_no_voucher(tmp_path: Path) -> None:
         assert (await ScriptedAgent(plain).greet()).HasField("welcome")
 
 
-async def test_a_forged_deposit_is_an_incident_of_the_relay_and_not_of_the_node(
+async def test_a_forged_buffered_reports_is_an_incident_of_the_relay_and_not_of_the_node(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     await relay.bring(0, "n1", "s1", vouching=own)
@@ -379,9 +379,9 @@ async def test_a_forged_deposit_is_an_incident_of_the_relay_and_not_of_the_node(
     await relay.close(0)
     batch = batch_of("n1", "s1", report(1, "v1"))
     batch.signature = bytes(64)
-    await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
-    assert (await relay.hear_kind("deposit")).problem.startswith("SIGNATURE_INVALID")
+    await relay.say(buffered_reports=relay_pb2.BufferedReports(node="n1", source="s1", batch=batch))
+    assert (await relay.hear_kind("buffered_reports")).problem.startswith("SIGNATURE_INVALID")
     assert incident(served) is None
     found = incident(served, relay.relay)
-    assert found.kind == reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED
+    assert found.kind == reconnect_pb2.INCIDENT_KIND_BUFFERED_REPORTS_REJECTED
     assert "n1" in found.evidence

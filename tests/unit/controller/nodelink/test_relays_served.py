@@ -232,7 +232,10 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
         ),
         ({"hello": relay_pb2.RelayHello(relay="relay-1", source="x")}, "handshake is already complete"),
         ({}, "empty or unsupported frame"),
-        ({"deposit": relay_pb2.Deposit(node="n1", source="s")}, f"must contain 1 to {MAX_CUSTODY_REPORTS} reports"),
+        (
+            {"buffered_reports": relay_pb2.BufferedReports(node="n1", source="s")},
+            f"must contain 1 to {MAX_CUSTODY_REPORTS} reports",
+        ),
     ],
 )
 async def test_invalid_relay_frame_closes_the_stream_with_a_reason(

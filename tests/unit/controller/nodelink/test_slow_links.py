@@ -24,7 +24,7 @@ from souverix.node.agent import Agent
 from souverix.node.clock import Clock
 from souverix.node.host.packages import Packages, PythonPackage
 from souverix.node.link.dialling import DialPlan
-from souverix.node.relay.server import MAX_CONCURRENT_DEPOSITS, RelayServer
+from souverix.node.relay.server import MAX_CONCURRENT_UPLOADS, RelayServer
 from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
@@ -242,7 +242,7 @@ async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(tmp_p
 
 async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(tmp_path: Path) -> None:
     async with site_with(tmp_path, "above the relay", FAR) as site:
-        nodes, store = [f"n{number}" for number in range(3 * MAX_CONCURRENT_DEPOSITS)], site.store
+        nodes, store = [f"n{number}" for number in range(3 * MAX_CONCURRENT_UPLOADS)], site.store
         assert store is not None
         agents = [site.start_agent(node) for node in nodes]
         await site.until(lambda: all(map(site.inventory, nodes)))
@@ -254,5 +254,5 @@ async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(
         site.line.heal()
         await site.until(lambda: len(store.get_stored_batches()) < len(nodes))
         await site.served.clock.advance(seconds=1.9 * site.line.round_trip_s)
-        assert len(site.served.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_DEPOSITS
+        assert len(site.served.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_UPLOADS
         await site.until(lambda: not store.get_stored_batches())

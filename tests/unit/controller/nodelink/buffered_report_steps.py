@@ -21,12 +21,14 @@ async def behind(served: Controller, relay: ScriptedRelay) -> None:
     assert (await relay.hear_node(0)).HasField("closed")
 
 
-def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any) -> relay_pb2.Deposit:
+def buffered_reports(
+    *reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any
+) -> relay_pb2.BufferedReports:
     """What a relay kept of a node, as the node's agent signed it."""
     batch = batch_of(node, source, *reports, **fields)
-    return relay_pb2.Deposit(node=node, source=source, batch=batch)
+    return relay_pb2.BufferedReports(node=node, source=source, batch=batch)
 
 
-async def answered(relay: ScriptedRelay, said: relay_pb2.Deposit) -> Any:
-    await relay.say(deposit=said)
-    return await relay.hear_kind("deposit")
+async def answered(relay: ScriptedRelay, said: relay_pb2.BufferedReports) -> Any:
+    await relay.say(buffered_reports=said)
+    return await relay.hear_kind("buffered_reports")

@@ -1,7 +1,7 @@
-"""Accepts deposits: batches of reports that a relay buffered for a node while the controller was unreachable.
+"""Accepts batches of reports that a relay buffered for a node while the controller was unreachable.
 
 The relay is not trusted. A batch is only applied if it is entirely valid and signed with the node's pinned key. A
-deposit does not affect the node's connectivity mode or last-seen time.
+buffered batch does not affect the node's connectivity mode or last-seen time.
 """
 
 from __future__ import annotations
@@ -37,14 +37,16 @@ from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import reconnect_pb2
 
 
-class DepositHandler:
-    """Verifies and commits the deposits that a replica receives from relays."""
+class BufferedReportsHandler:
+    """Verifies and commits the buffered batches that a replica receives from relays."""
 
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
 
-    async def handle(self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit) -> relay_pb2.DepositAck:
-        """Verifies and commits a deposit (a batch of node reports that a relay buffered), and returns its
+    async def handle(
+        self, relay: str, peer: str, journal: Journal, buffered_reports: relay_pb2.BufferedReports
+    ) -> relay_pb2.BufferedReportsAck:
+        """Verifies and commits a batch of node reports that a relay buffered, and returns its
         acknowledgement.
 
         `peer` is the relay's network address.
@@ -52,27 +54,29 @@ class DepositHandler:
         Raises:
             LinkProtocolError: If the batch is empty or has too many reports.
         """
-        batch = deposit.batch
+        batch = buffered_reports.batch
         if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
             raise LinkProtocolError(
                 f"a batch of reports buffered by a relay must contain 1 to {MAX_CUSTODY_REPORTS} "
                 f"reports, got {len(batch.reports)}"
             )
-        ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
+        ack = relay_pb2.BufferedReportsAck(node=buffered_reports.node, source=buffered_reports.source)
         try:
-            placement = self._require_placement(relay, deposit)
-            key = self._require_agent_key(placement, deposit)
-        except _DepositDeferred as error:
+            placement = self._require_placement(relay, buffered_reports)
+            key = self._require_agent_key(placement, buffered_reports)
+        except _BufferedReportsDeferred as error:
             ack.problem = str(error)
             return ack
         state_view = self._link_manager.replica.state
-        binding = read_active_binding(state_view, placement.domain, deposit.node)
+        binding = read_active_binding(state_view, placement.domain, buffered_reports.node)
         # A cloned disk contains the agent key, and the relay may still accept the node's earlier certificate.
         if binding is not None and batch.tls_key_hash != tls_key_hash(binding):
-            ack.sequence = last_report_sequence(state_view, placement.domain, deposit.node, deposit.source)
-            ack.problem = f"the reports of node {deposit.node} were not submitted with its TPM-bound key"
+            ack.sequence = last_report_sequence(
+                state_view, placement.domain, buffered_reports.node, buffered_reports.source
+            )
+            ack.problem = f"the reports of node {buffered_reports.node} were not submitted with its TPM-bound key"
             return ack
-        staged_backlog = StagedBacklog(deposit.node, deposit.source, batch.first_sequence)
+        staged_backlog = StagedBacklog(buffered_reports.node, buffered_reports.source, batch.first_sequence)
         progress = staged_backlog.progress
         try:
             staged_backlog.add_chunk(batch)
@@ -82,8 +86,8 @@ class DepositHandler:
         except BacklogViolation as violation:
             ack.problem = str(violation)
             incident = reconnect_pb2.ReconnectIncident(
-                kind=reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED,
-                evidence=f"relay {relay} forwarded reports for node {deposit.node} that failed "
+                kind=reconnect_pb2.INCIDENT_KIND_BUFFERED_REPORTS_REJECTED,
+                evidence=f"relay {relay} forwarded reports for node {buffered_reports.node} that failed "
                 f"verification: {violation.evidence}",
                 source=peer,
                 reason=violation.reason,
@@ -94,46 +98,56 @@ class DepositHandler:
             if (caller := get_current_client()) is not None:
                 await self._link_manager.record_caller_incident(caller.identity, incident, journal)
             else:
-                await self._link_manager.record_incident(placement.domain, deposit.node, incident, journal)
+                await self._link_manager.record_incident(placement.domain, buffered_reports.node, incident, journal)
             return ack
         await self._commit(placement, staged_backlog, journal, ack)
         return ack
 
-    def _require_placement(self, relay: str, deposit: relay_pb2.Deposit) -> NodePlacement:
-        """Returns the node's location. Raises `_DepositDeferred` if this relay may not submit the node's
+    def _require_placement(self, relay: str, buffered_reports: relay_pb2.BufferedReports) -> NodePlacement:
+        """Returns the node's location. Raises `_BufferedReportsDeferred` if this relay may not submit the node's
         reports now.
         """
         state_view = self._link_manager.replica.state
         try:
-            check_names(deposit.node, deposit.source)
-            placement = locate_served_node(state_view, self._link_manager.controller, deposit.node)
+            check_names(buffered_reports.node, buffered_reports.source)
+            placement = locate_served_node(state_view, self._link_manager.controller, buffered_reports.node)
         except ConnectionRejected as error:
-            raise _DepositDeferred(str(error)) from error
+            raise _BufferedReportsDeferred(str(error)) from error
         if placement is None:
-            raise _DepositDeferred(f"node {deposit.node} not found")
-        if is_backlog_rejected(state_view, placement.domain, deposit.node):
-            raise _DepositDeferred(f"node {deposit.node} is isolated; its reports are rejected until it is released")
-        link_state = LINK_STATE.read(state_view, placement.domain, f"nodes/{deposit.node}")
-        if deposit.node != relay and (link_state is None or link_state.relay != relay):
-            raise _DepositDeferred(f"the last connection of node {deposit.node} was not through relay {relay}")
+            raise _BufferedReportsDeferred(f"node {buffered_reports.node} not found")
+        if is_backlog_rejected(state_view, placement.domain, buffered_reports.node):
+            raise _BufferedReportsDeferred(
+                f"node {buffered_reports.node} is isolated; its reports are rejected until it is released"
+            )
+        link_state = LINK_STATE.read(state_view, placement.domain, f"nodes/{buffered_reports.node}")
+        if buffered_reports.node != relay and (link_state is None or link_state.relay != relay):
+            raise _BufferedReportsDeferred(
+                f"the last connection of node {buffered_reports.node} was not through relay {relay}"
+            )
         return placement
 
-    def _require_agent_key(self, placement: NodePlacement, deposit: relay_pb2.Deposit) -> bytes:
-        """Returns the key that must have signed the relayed reports. Raises `_DepositDeferred` if no key is trusted."""
+    def _require_agent_key(self, placement: NodePlacement, buffered_reports: relay_pb2.BufferedReports) -> bytes:
+        """Returns the key that must have signed the relayed reports. Raises `_BufferedReportsDeferred` if no key is
+        trusted.
+        """
         state_view = self._link_manager.replica.state
-        key = pinned_key(state_view, placement.domain, deposit.node)
+        key = pinned_key(state_view, placement.domain, buffered_reports.node)
         if not key:
-            raise _DepositDeferred(f"node {deposit.node} has no pinned agent key")
+            raise _BufferedReportsDeferred(f"node {buffered_reports.node} has no pinned agent key")
         if self._link_manager.authenticator is not None and not is_bound_to_certificate(
-            state_view, self._link_manager.replica.revocations, placement.domain, deposit.node
+            state_view, self._link_manager.replica.revocations, placement.domain, buffered_reports.node
         ):
-            raise _DepositDeferred(
-                f"the agent key of node {deposit.node} is not bound to a certificate, or the certificate was revoked"
+            raise _BufferedReportsDeferred(
+                f"the agent key of node {buffered_reports.node} is not bound to a certificate, or the certificate was revoked"
             )
         return key
 
     async def _commit(
-        self, placement: NodePlacement, staged_backlog: StagedBacklog, journal: Journal, ack: relay_pb2.DepositAck
+        self,
+        placement: NodePlacement,
+        staged_backlog: StagedBacklog,
+        journal: Journal,
+        ack: relay_pb2.BufferedReportsAck,
     ) -> None:
         """Commits the new reports of a verified batch, up to the first report that is throttled or has
         missing blobs.
@@ -176,5 +190,5 @@ class DepositHandler:
             ack.problem = str(error)
 
 
-class _DepositDeferred(Exception):
-    """Raised when a deposit cannot be accepted yet. This is not a protocol violation."""
+class _BufferedReportsDeferred(Exception):
+    """Raised when a buffered batch cannot be accepted yet. This is not a protocol violation."""

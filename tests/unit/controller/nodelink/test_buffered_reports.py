@@ -1,4 +1,4 @@
-"""Tests that deposits (reports buffered by a relay) are accepted once, in order, and only as signed by the agent."""
+"""Tests that reports buffered by a relay are accepted once, in order, and only as signed by the agent."""
 
 from __future__ import annotations
 
@@ -14,19 +14,21 @@ from tests.components import app_state
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.deposit_steps import answered, deposit
-from tests.unit.controller.nodelink.deposit_steps import behind as behind
+from tests.unit.controller.nodelink.buffered_report_steps import answered, buffered_reports
+from tests.unit.controller.nodelink.buffered_report_steps import behind as behind
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
 
 
 @pytest.mark.usefixtures("behind")
-async def test_deposit_is_committed_while_its_node_is_offline(served: Controller, relay: ScriptedRelay) -> None:
+async def test_buffered_reports_is_committed_while_its_node_is_offline(
+    served: Controller, relay: ScriptedRelay
+) -> None:
     for _ in range(2):
-        ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
+        ack = await answered(relay, buffered_reports(report(1, "v1"), report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
     assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
     assert len(served.host.node_links.links) == 0
-    ack = await answered(relay, deposit(report(2, "v2"), report(3, "v3")))
+    ack = await answered(relay, buffered_reports(report(2, "v2"), report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
     assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     assert (await relay.bring(0, "n1")).welcome.reports_acknowledged == 3
@@ -42,57 +44,57 @@ async def test_deposit_is_committed_while_its_node_is_offline(served: Controller
     ],
 )
 @pytest.mark.usefixtures("behind")
-async def test_rejected_deposit_gets_a_reason(
+async def test_rejected_buffered_reports_gets_a_reason(
     served: Controller, relay: ScriptedRelay, node: str, reports: list[nodelink_pb2.Report], problem: str
 ) -> None:
     await served.create_node("n2")
-    ack = await answered(relay, deposit(*reports, node=node, source="s"))
+    ack = await answered(relay, buffered_reports(*reports, node=node, source="s"))
     assert problem in ack.problem
     assert ack.sequence == 0
     assert served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
 
 
-def flip(said: relay_pb2.Deposit) -> None:
+def flip(said: relay_pb2.BufferedReports) -> None:
     said.batch.reports[0] = said.batch.reports[0].replace(b"v1", b"v9")
 
 
-def rechain(said: relay_pb2.Deposit) -> None:
+def rechain(said: relay_pb2.BufferedReports) -> None:
     """As a relay would that knows the chain and has no key."""
-    forged = deposit(report(1, "v9"), report(2, "v2")).batch
+    forged = buffered_reports(report(1, "v9"), report(2, "v2")).batch
     signature = said.batch.signature
     said.batch.CopyFrom(forged)
     said.batch.signature = signature
 
 
-def swap(said: relay_pb2.Deposit) -> None:
+def swap(said: relay_pb2.BufferedReports) -> None:
     said.batch.reports[:] = reversed(said.batch.reports)
 
 
-def cut(said: relay_pb2.Deposit) -> None:
+def cut(said: relay_pb2.BufferedReports) -> None:
     del said.batch.reports[1:]
     said.batch.chain_hash = batch_of("n1", "s-n1", report(1, "v1")).chain_hash
 
 
-def unsign(said: relay_pb2.Deposit) -> None:
+def unsign(said: relay_pb2.BufferedReports) -> None:
     said.batch.ClearField("signature")
 
 
-def rename(said: relay_pb2.Deposit) -> None:
+def rename(said: relay_pb2.BufferedReports) -> None:
     said.source = "s-other"
 
 
-def sign_otherwise(said: relay_pb2.Deposit) -> None:
-    said.batch.signature = deposit(report(1, "v1"), report(2, "v2"), key=key_of("another")).batch.signature
+def sign_otherwise(said: relay_pb2.BufferedReports) -> None:
+    said.batch.signature = buffered_reports(report(1, "v1"), report(2, "v2"), key=key_of("another")).batch.signature
 
 
-def sign_as_a_replay(said: relay_pb2.Deposit) -> None:
+def sign_as_a_replay(said: relay_pb2.BufferedReports) -> None:
     """A signature that the agent gave to another end: of a replay over a session."""
     message = replay_end_message(b"token", 2, 0, said.batch.chain_hash)
     said.batch.signature = key_of("n1").sign(message)
 
 
-def say_nothing(said: relay_pb2.Deposit) -> None:
-    said.CopyFrom(deposit(nodelink_pb2.Report(sequence=1)))
+def say_nothing(said: relay_pb2.BufferedReports) -> None:
+    said.CopyFrom(buffered_reports(nodelink_pb2.Report(sequence=1)))
 
 
 @pytest.mark.parametrize(
@@ -110,26 +112,30 @@ def say_nothing(said: relay_pb2.Deposit) -> None:
     ],
 )
 @pytest.mark.usefixtures("behind")
-async def test_a_relay_cannot_forge_a_deposit(
-    served: Controller, relay: ScriptedRelay, tamper: Callable[[relay_pb2.Deposit], None], reason: str
+async def test_a_relay_cannot_forge_a_buffered_reports(
+    served: Controller, relay: ScriptedRelay, tamper: Callable[[relay_pb2.BufferedReports], None], reason: str
 ) -> None:
-    said = deposit(report(1, "v1"), report(2, "v2"))
+    said = buffered_reports(report(1, "v1"), report(2, "v2"))
     tamper(said)
     ack = await answered(relay, said)
     assert ack.sequence == 0
     assert ack.problem.startswith(reason)
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     found = served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
-    assert (found.kind, found.reason, found.relay) == (reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED, reason, "relay-1")
+    assert (found.kind, found.reason, found.relay) == (
+        reconnect_pb2.INCIDENT_KIND_BUFFERED_REPORTS_REJECTED,
+        reason,
+        "relay-1",
+    )
     # The node is not to blame: it comes back as ever, and what it has itself takes effect.
     assert (await relay.bring(0, "n1", backlog_reports=1, oldest_report=1)).welcome.locked
 
 
 @pytest.mark.usefixtures("behind")
-async def test_deposit_stops_at_blobs_that_only_the_node_has(served: Controller, relay: ScriptedRelay) -> None:
+async def test_buffered_reports_stops_at_blobs_that_only_the_node_has(served: Controller, relay: ScriptedRelay) -> None:
     inventory = observation_pb2.Inventory()
     inventory.blobs.add(name="packages", digest="sha256:" + "a" * 64, size_bytes=5)
     named = nodelink_pb2.Report(sequence=2, inventory=inventory)
-    ack = await answered(relay, deposit(report(1, "v1"), named))
+    ack = await answered(relay, buffered_reports(report(1, "v1"), named))
     assert ack.sequence == 1
     assert "report 2 references blobs" in ack.problem
