@@ -25,7 +25,7 @@ from controller.pki.root_of_trust import check_roots
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.inspection import read_stored_state
 from controller.replica.configured_log import check_log_settings
-from controller.replica.continuity import get_witness_file
+from controller.replica.continuity import get_last_seen_head_file
 from controller.replica.data_format import check_data_format
 from controller.replica.replica import Replica
 from controller.replica.tree_position import position_problems
@@ -124,7 +124,7 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
     """Runs the startup checks that depend on the event log, using the replica's local store. Raises `ConfigError`."""
     data_dir, state = config.controller.data_dir, replica.state
     store = data_dir / "store.sqlite"
-    has_run_before = store.exists() or get_witness_file(data_dir).load() is not None
+    has_run_before = store.exists() or get_last_seen_head_file(data_dir).load() is not None
     # On its first start, a replica with an external etcd may find a log that other replicas have written.
     is_log_content_known = not has_run_before and not config.log.endpoints
     if has_run_before:

@@ -1,8 +1,8 @@
 """Detects that a SQLite log has lost its latest commits.
 
 After a crash, SQLite silently discards its write-ahead log from the first damaged frame onwards, and the result looks
-like a valid, shorter log. The witness can be a second old, so the head is also copied to a file after every append.
-That file is never synced: it is exact after a process crash, and a lower bound after a power failure.
+like a valid, shorter log. The last seen head can be a second old, so the head is also copied to a file after every
+append. That file is never synced: it is exact after a process crash, and a lower bound after a power failure.
 """
 
 from __future__ import annotations

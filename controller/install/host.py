@@ -33,7 +33,7 @@ from controller.install.log_options import LogOptions, log_options
 from controller.pki.domain_keys import new_seed, seed_entry_name
 from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.pki.signing import Ed25519Signer
-from controller.replica.continuity import WITNESS_FILE
+from controller.replica.continuity import LAST_SEEN_HEAD_FILE
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import get_controller_id_for_domain
@@ -244,7 +244,7 @@ class Installation:
                 )
         if self.config_file.exists():
             raise click.ClickException(f"{self.config_file} already exists; nothing was changed")
-        has_run = (self.data_dir / WITNESS_FILE).exists()
+        has_run = (self.data_dir / LAST_SEEN_HEAD_FILE).exists()
         if has_run or (any(self.data_dir.glob("*")) and not self.staging_dir.exists()):
             raise click.ClickException(f"{self.data_dir} already contains controller data; nothing was changed")
 

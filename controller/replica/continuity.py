@@ -4,8 +4,9 @@ Invariant: a replica applies and appends only commits that extend the hash chain
 chain is the only reliable signal. An etcd snapshot restore can keep the cluster ID, raise the revision and revive
 leases, and another replica may have extended the log to its former length.
 
-- At startup, the log is compared with the witness, a local file that contains the last applied head.
-- A running replica checks every head that it reads. On a mismatch, it persists the witness and restarts in process.
+- At startup, the log is compared with the last seen head, a local file that contains the last applied head.
+- A running replica checks every head that it reads. On a mismatch, it persists the last seen head and restarts in
+  process.
 - Every append is conditional on the applied head.
 
 Example: a replica in incarnation 1 has applied 100 commits, and etcd is restored to commit 80. Peers may already have
@@ -13,7 +14,7 @@ the events from the 20 lost commits. Reusing their sequence numbers would fork t
 continues in a new incarnation.
 
 A restore that loses an election but no commits also needs a new incarnation, because agents reject a lower fencing
-token within one incarnation. The winner of the lost election detects this from the token in its witness.
+token within one incarnation. The winner of the lost election detects this from the token in its last seen head.
 
 Not every replica notices a restore. A replica that has been down since before the snapshot sees no mismatch and may
 become the leader, so the others announce the new incarnation in etcd. A replica that notices the restore late adopts
@@ -37,35 +38,35 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogLost, LogReplaced
 from controller.eventlog.etcd_log import EtcdLog
-from controller.eventlog.local_log import find_local_logs, is_shared
-from controller.eventlog.port import EMPTY_HASH, Head, Log
-from controller.eventlog.sqlite_log import SqliteLog
-from controller.eventlog.witness import (
+from controller.eventlog.last_seen_head import (
     Continuity,
-    Witness,
-    WitnessFile,
+    LastSeenHead,
+    LastSeenHeadFile,
     check_continuity,
     contains_history,
     is_log_lost,
 )
+from controller.eventlog.local_log import find_local_logs, is_shared
+from controller.eventlog.port import EMPTY_HASH, Head, Log
+from controller.eventlog.sqlite_log import SqliteLog
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.incarnations import choose_restored_incarnation, without_placeholder
 from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
 
-#: Interval between witness updates. Each update costs an fsync, and a restore usually loses more than one second of
-#: commits.
-WITNESS_INTERVAL_S = 1.0
+#: Interval between last seen head updates. Each update costs an fsync, and a restore usually loses more than one second
+#: of commits.
+LAST_SEEN_HEAD_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
 #: This file exists in the data directory of every replica that has ever started.
-WITNESS_FILE = "witness.json"
+LAST_SEEN_HEAD_FILE = "last_seen_head.json"
 
 
-def get_witness_file(directory: Path) -> WitnessFile:
-    """Returns the witness file in a replica's data directory."""
-    return WitnessFile(directory / WITNESS_FILE)
+def get_last_seen_head_file(directory: Path) -> LastSeenHeadFile:
+    """Returns the last seen head file in a replica's data directory."""
+    return LastSeenHeadFile(directory / LAST_SEEN_HEAD_FILE)
 
 
 def choose_incarnation_after(previous: str) -> str:
@@ -74,9 +75,9 @@ def choose_incarnation_after(previous: str) -> str:
 
 
 async def open_log_and_check_continuity(
-    witness: Witness | None, log: Log, config: ControllerConfig
+    last_seen: LastSeenHead | None, log: Log, config: ControllerConfig
 ) -> tuple[Head, Continuity]:
-    """Opens the log and checks whether it was rolled back or replaced since `witness` was recorded.
+    """Opens the log and checks whether it was rolled back or replaced since `last_seen` was recorded.
 
     Only a parent can repopulate a lost log, because a child stores only the events that affect its subtree. A root
     controller therefore raises `LogLost` instead of starting with an empty log, which would make revoked certificates
@@ -84,32 +85,32 @@ async def open_log_and_check_continuity(
     """
     data_dir = config.controller.data_dir
     if (
-        witness is not None
+        last_seen is not None
         and is_shared(config)
-        and config.log.abandon != witness.log_id
+        and config.log.abandon != last_seen.log_id
         and (local_stores := find_local_logs(data_dir))
-        and await is_log_lost(witness, log)
+        and await is_log_lost(last_seen, log)
     ):
         raise LogLost(
-            f"the etcd cluster configured in [log] does not contain log {witness.log_id}, but the "
+            f"the etcd cluster configured in [log] does not contain log {last_seen.log_id}, but the "
             f"local store {data_dir / local_stores[0]} still exists. Run `souverix-controller move-log` to "
-            f"migrate it. To discard the log instead, start with --abandon-log {witness.log_id}"
+            f"migrate it. To discard the log instead, start with --abandon-log {last_seen.log_id}"
         )
     if (
-        witness is not None
+        last_seen is not None
         and config.parent is None
-        and config.log.abandon != witness.log_id
-        and await is_log_lost(witness, log)
+        and config.log.abandon != last_seen.log_id
+        and await is_log_lost(last_seen, log)
     ):
         raise LogLost(
-            f"log {witness.log_id} with {witness.head.next_offset} commits is missing from the "
+            f"log {last_seen.log_id} with {last_seen.head.next_offset} commits is missing from the "
             "configured store, and there is no parent controller to recover it from. Correct [log] "
             "in the configuration, recover the store, or restore a backup with `souverix-controller "
             "restore`. To discard the log, including its nodes, roles and revocations, start with "
-            f"--abandon-log {witness.log_id} or set log.abandon to that ID"
+            f"--abandon-log {last_seen.log_id} or set log.abandon to that ID"
         )
     head = await log.open(os.urandom(16))
-    return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
+    return head, Continuity.SAME if last_seen is None else await check_continuity(last_seen, log)
 
 
 class ContinuityGuard:
@@ -124,25 +125,25 @@ class ContinuityGuard:
         self._config = config
         self._log = log
         self._state = state
-        self._witness = get_witness_file(config.controller.data_dir)
+        self._last_seen_head = get_last_seen_head_file(config.controller.data_dir)
         store = log.store if isinstance(log, ArchivedLog) else log
         self._etcd = store if isinstance(store, EtcdLog) else None
         self._sqlite = store if isinstance(store, SqliteLog) else None
-        self._persisted: Witness | None = None
+        self._persisted: LastSeenHead | None = None
         self._logged_error = ""
         self._mismatch = ""
         self._mismatch_found = asyncio.Event()
 
     async def open(self) -> Continuity:
         """Opens the log and checks whether it was rolled back or replaced since the last run. Raises `LogError`."""
-        witness = await asyncio.to_thread(self._witness.load)
-        head, continuity = await open_log_and_check_continuity(witness, self._log, self._config)
+        last_seen = await asyncio.to_thread(self._last_seen_head.load)
+        head, continuity = await open_log_and_check_continuity(last_seen, self._log, self._config)
         self.applied_head = Head(0, EMPTY_HASH, head.nonce)
-        if witness is not None and continuity is Continuity.SAME:
+        if last_seen is not None and continuity is Continuity.SAME:
             has_lost_commits = self._sqlite is not None and self._sqlite.has_lost_commits
-            if has_lost_commits or await self._is_election_rolled_back(witness.fencing_token):
+            if has_lost_commits or await self._is_election_rolled_back(last_seen.fencing_token):
                 return Continuity.REWOUND
-            self.fencing_token = witness.fencing_token
+            self.fencing_token = last_seen.fencing_token
         return continuity
 
     async def choose_incarnation(self, continuity: Continuity) -> str:
@@ -174,7 +175,7 @@ class ContinuityGuard:
         await asyncio.to_thread(self.incarnation_file.advance, incarnation, required=needs_new_incarnation)
         if continuity is not Continuity.SAME:
             # Otherwise a restart would detect the same restore again.
-            await self._update_witness()
+            await self._update_last_seen_head()
         return incarnation
 
     async def announced_incarnation(self) -> str:
@@ -214,35 +215,35 @@ class ContinuityGuard:
         raise LogReplaced(self._mismatch)
 
     async def run(self) -> None:
-        """Periodically saves the applied log head to the witness file.
+        """Periodically saves the applied log head to the last seen head file.
 
         Raises `LogReplaced`, after a final save, if the stored log no longer matches the applied commits.
         """
         has_mismatch = False
         while not has_mismatch:
             with suppress(TimeoutError):
-                async with asyncio.timeout(WITNESS_INTERVAL_S):
+                async with asyncio.timeout(LAST_SEEN_HEAD_INTERVAL_S):
                     has_mismatch = await self._mismatch_found.wait()
-            await self._update_witness()
+            await self._update_last_seen_head()
         raise LogReplaced(self._mismatch)
 
-    async def _update_witness(self) -> None:
-        """Saves the applied log head and the fencing token to the witness file if they have changed."""
-        witness = Witness(self._log.identity, self.applied_head, self.fencing_token)
-        if witness == self._persisted:
+    async def _update_last_seen_head(self) -> None:
+        """Saves the applied log head and the fencing token to the last seen head file if they have changed."""
+        last_seen = LastSeenHead(self._log.identity, self.applied_head, self.fencing_token)
+        if last_seen == self._persisted:
             return
         try:
-            await asyncio.to_thread(self._persist, witness, self._state.get_own_incarnation())
-            self._persisted = witness
+            await asyncio.to_thread(self._persist, last_seen, self._state.get_own_incarnation())
+            self._persisted = last_seen
         except OSError as error:
             if str(error) != self._logged_error:
                 _log.error("failed to persist the last known event log position", extra={"error": str(error)})
             self._logged_error = str(error)
 
-    def _persist(self, witness: Witness, incarnation: str) -> None:
-        # `choose_incarnation` requires that the incarnation file is never older than the witness.
+    def _persist(self, last_seen: LastSeenHead, incarnation: str) -> None:
+        # `choose_incarnation` requires that the incarnation file is never older than the last seen head.
         self.incarnation_file.advance(incarnation)
-        self._witness.store(witness)
+        self._last_seen_head.store(last_seen)
 
 
 class StoredIncarnation(NamedTuple):

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from controller.config.sections import ConfigError
 from controller.eventlog.local_log import EMBEDDED_ETCD_DIR, SQLITE_FILE
-from controller.replica.continuity import WITNESS_FILE
+from controller.replica.continuity import LAST_SEEN_HEAD_FILE
 from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
 
 DATA_FORMAT = DirectoryFormat(
     version=5,
-    data_files=(WITNESS_FILE, "store.sqlite", SQLITE_FILE, EMBEDDED_ETCD_DIR),
+    data_files=(LAST_SEEN_HEAD_FILE, "store.sqlite", SQLITE_FILE, EMBEDDED_ETCD_DIR),
     start_over="set the controller up again with `souverix-controller init` or `join`",
 )
 

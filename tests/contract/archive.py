@@ -16,9 +16,9 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import Segment
 from controller.eventlog.errors import Fenced, LogCorrupt
+from controller.eventlog.last_seen_head import Continuity, LastSeenHead, check_continuity
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, LeadershipLease, hash_after
 from controller.eventlog.sqlite_log import SqliteLog
-from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.contract.log_steps import NONCE, PATIENCE_S, TTL_S, OpenLog, append_all, follow_until, read_all
 
 COMMITS = [f"commit {number} ".encode() * (1 + number % 7) for number in range(25)]
@@ -205,9 +205,9 @@ class ArchiveContract:
         seen = Head(6, await log.hash_before(6), NONCE)
         await archive_all(log)
         await trim_to(log, lease, 20)
-        assert await check_continuity(Witness(log.identity, seen), log) is Continuity.SAME
+        assert await check_continuity(LastSeenHead(log.identity, seen), log) is Continuity.SAME
         other = Head(6, hash_after(seen.hash, b"other"), NONCE)
-        assert await check_continuity(Witness(log.identity, other), log) is Continuity.REWOUND
+        assert await check_continuity(LastSeenHead(log.identity, other), log) is Continuity.REWOUND
 
     async def test_maximum_size_commits_are_archived(self, open_log: OpenLog, tmp_path: Path) -> None:
         log = await opened(open_log, tmp_path)

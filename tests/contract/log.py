@@ -8,8 +8,8 @@ import hashlib
 import pytest
 
 from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved
+from controller.eventlog.last_seen_head import Continuity, LastSeenHead, check_continuity
 from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, Head, Leadership, hash_after
-from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.contract.log_steps import NONCE, PATIENCE_S, TTL_S, NewLog, OpenLog, append_all, follow_until, read_all
 
 
@@ -200,10 +200,10 @@ class LogContract:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         seen = await append_all(log, lease.leadership, await log.head(), [b"one", b"two"])
-        witness = Witness(log.identity, seen)
-        assert await check_continuity(witness, log) is Continuity.SAME
+        last_seen = LastSeenHead(log.identity, seen)
+        assert await check_continuity(last_seen, log) is Continuity.SAME
         await log.append(lease.leadership, seen, b"three")
-        assert await check_continuity(witness, log) is Continuity.SAME
+        assert await check_continuity(last_seen, log) is Continuity.SAME
 
     async def test_continuity_check_fails_for_a_rolled_back_or_replaced_log(self, open_log: OpenLog) -> None:
         log = await open_log()
@@ -211,11 +211,11 @@ class LogContract:
         one = await log.append(lease.leadership, await log.head(), b"one")
         await log.append(lease.leadership, one, b"two")
 
-        ahead = Witness(log.identity, Head(9, bytes(32), NONCE))
+        ahead = LastSeenHead(log.identity, Head(9, bytes(32), NONCE))
         assert await check_continuity(ahead, log) is Continuity.REWOUND
-        other_past = Witness(log.identity, Head(1, hash_after(EMPTY_HASH, b"uno"), NONCE))
+        other_past = LastSeenHead(log.identity, Head(1, hash_after(EMPTY_HASH, b"uno"), NONCE))
         assert await check_continuity(other_past, log) is Continuity.REWOUND
-        recreated = Witness(log.identity, Head(1, one.hash, bytes(16)))
+        recreated = LastSeenHead(log.identity, Head(1, one.hash, bytes(16)))
         assert await check_continuity(recreated, log) is Continuity.OTHER_LOG
-        elsewhere = Witness("another store", one)
+        elsewhere = LastSeenHead("another store", one)
         assert await check_continuity(elsewhere, log) is Continuity.OTHER_LOG

@@ -13,8 +13,8 @@ import pytest
 from controller.config.sections import ControllerConfig, ControllerSection, LogSection, TrustSection
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogLost, LogUnavailable
+from controller.eventlog.last_seen_head import LastSeenHead
 from controller.eventlog.port import Log
-from controller.eventlog.witness import Witness
 from controller.pki.signing import Ed25519Signer
 from controller.replica import continuity
 from controller.replica.journal import RebuildRequired
@@ -70,14 +70,14 @@ class RunningReplica:
     async def stop(self) -> None:
         await cancel_and_wait(self.task)
 
-    async def stop_with_current_witness(self) -> None:
-        file = continuity.get_witness_file(self.config.controller.data_dir)
+    async def stop_with_current_last_seen_head(self) -> None:
+        file = continuity.get_last_seen_head_file(self.config.controller.data_dir)
 
         def is_current() -> bool:
             guard = self.replica.continuity
-            return file.load() == Witness(self.replica.log.identity, guard.applied_head, guard.fencing_token)
+            return file.load() == LastSeenHead(self.replica.log.identity, guard.applied_head, guard.fencing_token)
 
-        await until(is_current, "a current witness")
+        await until(is_current, "a current last seen head")
         await self.stop()
 
     async def try_write(self, policy: str) -> bool:
@@ -138,8 +138,8 @@ class RestoreContract:
     async def test_leader_and_standby_reopen_a_shorter_log(
         self, store: RestorableStore, start: Start, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        # Detection must not depend on the periodic witness.
-        monkeypatch.setattr(continuity, "WITNESS_INTERVAL_S", 3600)
+        # Detection must not depend on the periodic last seen head.
+        monkeypatch.setattr(continuity, "LAST_SEEN_HEAD_INTERVAL_S", 3600)
         replicas = [await start("r1"), await start("r2")]
         await write("before", *replicas)
         await store.save("snapshot")
@@ -188,13 +188,13 @@ class RestoreContract:
         await write("lost", first, late)
         for running in (first, late):
             await running.until_policies_are("before", "lost")
-        await late.stop_with_current_witness()
+        await late.stop_with_current_last_seen_head()
         await store.restore("snapshot")
         incarnation = await write("after", first)
         assert incarnation > "1"
         await first.stop()
 
-        await (await start("r2")).stop()  # It restarts before its first periodic witness.
+        await (await start("r2")).stop()  # It restarts before its first periodic last seen head.
         late = await start("r2")
         assert await write("after-failover", late) == incarnation
 

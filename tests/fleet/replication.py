@@ -146,7 +146,7 @@ def take_snapshot(controller: Controller) -> Path:
 
 
 def restore_snapshot(controller: Controller, snapshot: Path) -> None:
-    """Rolls the controller's data directory back, including the witness."""
+    """Rolls the controller's data directory back, including the last seen head."""
     controller.stop()
     shutil.rmtree(controller.data_dir)
     shutil.copytree(snapshot, controller.data_dir)

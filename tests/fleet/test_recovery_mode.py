@@ -403,7 +403,7 @@ def test_recovered_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> N
     assert not is_recovering(root)
 
 
-@pytest.mark.parametrize("detector", ["witness", "peer"])
+@pytest.mark.parametrize("detector", ["last_seen", "peer"])
 def test_detected_disk_rollback_triggers_recovery_mode(fleet: Fleet, tmp_path: Path, detector: str) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.stop()
@@ -413,13 +413,13 @@ def test_detected_disk_rollback_triggers_recovery_mode(fleet: Fleet, tmp_path: P
     fleet.advance(seconds=RECONNECT_TIME_S)
     zone.stop()
     root.stop()
-    if detector == "witness":
-        shutil.copy(root.data_dir / "witness.json", snapshot)
+    if detector == "last_seen":
+        shutil.copy(root.data_dir / "last_seen_head.json", snapshot)
     shutil.rmtree(root.data_dir)
     shutil.copytree(snapshot, root.data_dir)
 
     root.start()
-    assert is_recovering(root) == (detector == "witness")
+    assert is_recovering(root) == (detector == "last_seen")
     # As after a failover, the next leader has the log, but not the detecting replica's local files.
     with mock.patch.object(IncarnationFile, "load", return_value=StoredIncarnation("1")):
         zone.start()

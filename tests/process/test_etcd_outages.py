@@ -18,8 +18,8 @@ from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_leadership import campaign
+from controller.eventlog.last_seen_head import Continuity, LastSeenHead, check_continuity
 from controller.eventlog.port import CommitAt
-from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, TTL_S, follow_until, opened, read_all, until_stored
 from tests.processes import ProcessStarter, free_port
@@ -248,20 +248,20 @@ async def test_log_rollback_is_detected(etcd: EtcdProcess, tmp_path: Path) -> No
         await asyncio.to_thread(shutil.copytree, data, copy)
         await asyncio.to_thread(etcd.start)
         head = await log.append(lease.leadership, head, b"two")
-        witness = Witness(log.identity, head)
-        assert await check_continuity(witness, log) is Continuity.SAME
+        last_seen = LastSeenHead(log.identity, head)
+        assert await check_continuity(last_seen, log) is Continuity.SAME
         await lease.release()
     etcd.kill()
     await asyncio.to_thread(shutil.rmtree, data)
     await asyncio.to_thread(shutil.copytree, copy, data)
     await asyncio.to_thread(etcd.start)
     async with opened(etcd.endpoint) as log:
-        assert log.identity == witness.identity
-        assert await check_continuity(witness, log) is Continuity.REWOUND
-        # Even where the log has grown past the witness again, on another branch.
+        assert log.identity == last_seen.identity
+        assert await check_continuity(last_seen, log) is Continuity.REWOUND
+        # Even where the log has grown past the last seen head again, on another branch.
         async with asyncio.timeout(PATIENCE_S):
             lease = await log.campaign("b", TTL_S)
         head = await log.head()
         for commit in (b"other two", b"other three"):
             head = await log.append(lease.leadership, head, commit)
-        assert await check_continuity(witness, log) is Continuity.REWOUND
+        assert await check_continuity(last_seen, log) is Continuity.REWOUND

@@ -136,10 +136,10 @@ class TestEtcdRestore(RestoreContract):
         unaware = await start("r1")
         await write("before", unaware)
         await store.save("snapshot")  # The restore revives this leader's lease.
-        await unaware.stop_with_current_witness()
+        await unaware.stop_with_current_last_seen_head()
         aware = await start("r2")
         await write("lost", aware)
-        await aware.stop_with_current_witness()
+        await aware.stop_with_current_last_seen_head()
         await store.restore("snapshot")
 
         if elected == "before the announcement":
@@ -162,7 +162,7 @@ class TestEtcdRestore(RestoreContract):
         await write("lost", *replicas)
         for running in replicas:
             await running.until_policies_are("before", "lost")
-            await running.stop_with_current_witness()
+            await running.stop_with_current_last_seen_head()
         await store.restore("snapshot")
 
         first, second = await asyncio.gather(start("r1"), start("r2"))
@@ -189,7 +189,7 @@ class TestEtcdRestore(RestoreContract):
         await write("before", first, late)
         for running in (late, first):
             await running.until_policies_are("before")
-            await running.stop_with_current_witness()
+            await running.stop_with_current_last_seen_head()
 
         incarnation = "1"
         for cluster in (2, 3):
@@ -199,7 +199,7 @@ class TestEtcdRestore(RestoreContract):
             first = await start("r1")
             previous, incarnation = incarnation, await write("after", first)
             assert incarnation > previous
-            await first.stop_with_current_witness()
+            await first.stop_with_current_last_seen_head()
 
         assert await write("after-failover", await start("r2")) == incarnation
 
@@ -218,7 +218,7 @@ class TestEtcdRestore(RestoreContract):
         if lost_leader == "keeps running":
             await store.restore("snapshot")
         else:
-            await leader.stop_with_current_witness()
+            await leader.stop_with_current_last_seen_head()
             await store.restore("snapshot")
             leader = await start("r2")
             assert await until(lambda: fence_of(leader), "a leader") < seen_by_agents

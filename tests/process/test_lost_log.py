@@ -1,4 +1,4 @@
-"""A controller that has lost its log but still has its witness file never silently serves an empty fleet."""
+"""A controller that has lost its log but still has its last seen head file never silently serves an empty fleet."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.replica.continuity import get_witness_file
+from controller.replica.continuity import get_last_seen_head_file
 from souverix.v1 import controller_pb2
 from tests import forked_programs
 from tests.process.ctl import Ctl
@@ -41,12 +41,12 @@ def start(federation: LocalFederation, domain: str = ROOT) -> None:
 
 
 def stop(federation: LocalFederation, domain: str = ROOT) -> None:
-    """Stops a controller, once its witness knows its present log."""
-    path = federation.data_dir(domain) / "witness.json"
+    """Stops a controller, once its last seen head knows its present log."""
+    path = federation.data_dir(domain) / "last_seen_head.json"
     path.unlink(missing_ok=True)
     with federation.clients(domain) as client:
         client.create_policy(domain, f"at-{federation.processes[f'{domain}/r1'].pid}", "v1")
-    wait_until(get_witness_file(path.parent).load, "the witness")
+    wait_until(get_last_seen_head_file(path.parent).load, "the last seen head")
     federation.processes[f"{domain}/r1"].stop()
 
 
@@ -133,7 +133,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     first.rename(log)
     assert refusal(federation, "--abandon-log", first_id) != first_id
 
-    # The backup is of another log than the witness knows.
+    # The backup is of another log than the last seen head knows.
     lose_log(federation)
     restore(federation, tmp_path / "backup.tar")
     assert incarnation(federation) > after_abandoning

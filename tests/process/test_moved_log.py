@@ -16,13 +16,13 @@ from controller.eventlog.errors import Fenced, LogError, LogLost, LogRequestReje
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd.client import Etcd, delete_range, prefix_end
 from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImporter
+from controller.eventlog.last_seen_head import Continuity, LastSeenHead
 from controller.eventlog.local_log import MovedLog
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership
-from controller.eventlog.witness import Continuity, Witness
 from controller.features.replicas import log_migration
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.configured_log import lock_data_dir, open_log, open_store
-from controller.replica.continuity import get_witness_file, open_log_and_check_continuity
+from controller.replica.continuity import get_last_seen_head_file, open_log_and_check_continuity
 from tests.contract.log_steps import append_all, read_all
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
@@ -65,14 +65,14 @@ def with_log(config: ControllerConfig, **settings: Any) -> ControllerConfig:
 
 async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, Leadership]:
     """Opens a log as a replica does, and appends to it."""
-    witness = get_witness_file(config.controller.data_dir)
+    last_seen = get_last_seen_head_file(config.controller.data_dir)
     async with open_log(config) as log:
-        head, continuity = await open_log_and_check_continuity(witness.load(), log, config)
+        head, continuity = await open_log_and_check_continuity(last_seen.load(), log, config)
         assert continuity is Continuity.SAME
         lease = await log.campaign("r1", 30)
         head = await append_all(log, lease.leadership, head, commits)
         await log.put_record(lease.leadership, "webhook", b"%d" % head.next_offset)
-        witness.store(Witness(log.identity, head))
+        last_seen.store(LastSeenHead(log.identity, head))
         await lease.release()
         return head, lease.leadership
 

@@ -56,7 +56,7 @@ def config_file(data_dir: Path) -> Path:
     return file
 
 
-@pytest.mark.parametrize("entry", ["log.sqlite", "etcd", "witness.json", "store.sqlite"])
+@pytest.mark.parametrize("entry", ["log.sqlite", "etcd", "last_seen_head.json", "store.sqlite"])
 async def test_controller_rejects_a_pre_release_directory(data_dir: Path, config_file: Path, entry: str) -> None:
     (data_dir / entry).write_bytes(b"old")
     before, config = snapshot(data_dir), load_config(config_file)
@@ -74,7 +74,7 @@ async def test_controller_rejects_a_pre_release_directory(data_dir: Path, config
 def test_controller_commands_reject_a_pre_release_directory(
     data_dir: Path, config_file: Path, command: list[str]
 ) -> None:
-    (data_dir / "witness.json").write_bytes(b"old")
+    (data_dir / "last_seen_head.json").write_bytes(b"old")
     before = snapshot(data_dir)
     result = CliRunner().invoke(controller_main, [*command, "--config", str(config_file)])
     assert result.exit_code != 0

@@ -26,7 +26,7 @@ from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_log
-from controller.replica.continuity import IncarnationFile, get_witness_file
+from controller.replica.continuity import IncarnationFile, get_last_seen_head_file
 from souverix.formats.backup.layout import BLOBS, CONFIGURATION, FILES, LOG, MAX_OWNERS_BYTES, OWNERS, PAYLOADS
 from souverix.formats.backup.reader import BackupMember, BackupReader
 from souverix.payloads.files import PARTIAL, RETAINED, PayloadStore, run_disk_io
@@ -129,7 +129,7 @@ async def restore(
             # Peers may have events written after the backup, so start a new incarnation to avoid reusing their sequence
             # numbers.
             IncarnationFile(identity.data_dir).end(backup.incarnation)
-        _remove_foreign_witness(identity.data_dir, head)
+        _remove_foreign_last_seen_head(identity.data_dir, head)
     return result
 
 
@@ -141,11 +141,11 @@ async def restore_content(reader: BackupReader, config: ControllerConfig) -> Non
     await _BackupExtractor(config, ()).run(reader, lambda size_bytes: None)
 
 
-def _remove_foreign_witness(data_dir: Path, restored_head: Head) -> None:
-    """Removes the witness file (the last known log head) if it is from a different log, as it would block startup."""
-    file = get_witness_file(data_dir)
-    witness = file.load()
-    if witness is not None and witness.head.nonce != restored_head.nonce:
+def _remove_foreign_last_seen_head(data_dir: Path, restored_head: Head) -> None:
+    """Removes the last seen head file if it is from a different log, as it would block startup."""
+    file = get_last_seen_head_file(data_dir)
+    last_seen = file.load()
+    if last_seen is not None and last_seen.head.nonce != restored_head.nonce:
         # The other log has already used sequence numbers in the stored incarnation.
         IncarnationFile(data_dir).end()
         file.remove()

@@ -13,6 +13,8 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
+
 from controller.config.moves import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
@@ -26,7 +28,6 @@ from federation.events.aspects import DOMAIN_MOVE
 from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
 from federation.state.moves import COPIED_PHASES, find_due_switch, get_known_moves
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
 from souverix.trust.errors import TrustError
@@ -42,7 +43,7 @@ FORMER_DIRECTORY = "former"
 #: The files in `data_dir` that are specific to one event log. An etcd log stays under its own key prefix, and the
 #: archive ignores segments of other logs, so neither needs to be moved.
 LOG_FILES = (
-    "log.sqlite*", "store.sqlite*", "sboms.sqlite*", "witness.json", "incarnation.json", "bundles",
+    "log.sqlite*", "store.sqlite*", "sboms.sqlite*", "last_seen_head.json", "incarnation.json", "bundles",
 )  # fmt: skip
 
 #: Seconds before a failed switch is retried.

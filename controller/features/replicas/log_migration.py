@@ -4,7 +4,7 @@ Invariant: the old log and its copy can never both be opened, even if the migrat
 
 1. The log is copied and verified. The copy cannot be opened yet, and the old log is unchanged.
 2. A `MovedLog` marker is written. Neither log can be opened.
-3. The copy is published, the witness file is pointed at it, and the old store is renamed.
+3. The copy is published, the last seen head file is pointed at it, and the old store is renamed.
 
 The log keeps its nonce and incarnation, and fencing tokens keep increasing, so the migration is invisible to peers and
 agents.
@@ -22,11 +22,11 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.encoding import encode_head
 from controller.eventlog.errors import LogRequestRejected, Trimmed
 from controller.eventlog.etcd_log import EtcdLog
+from controller.eventlog.last_seen_head import Continuity, LastSeenHead, check_continuity
 from controller.eventlog.local_log import SQLITE_FILE, MovedLog, find_local_logs, is_shared
 from controller.eventlog.port import Head, StoredLog
-from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_store
-from controller.replica.continuity import get_witness_file
+from controller.replica.continuity import get_last_seen_head_file
 from souverix.trust.durable_files import sync_directory
 
 #: Suffix appended to the old store's name after the migration.
@@ -85,8 +85,8 @@ async def _copy_log(config: ControllerConfig, name: str, target: EtcdLog, progre
         if not await source.exists():
             raise LogRequestRejected(f"no log found in {data_dir / name}; check whether log.prefix has changed")
         await source.open(bytes(16))
-        witness = await asyncio.to_thread(get_witness_file(data_dir).load)
-        if witness is not None and await _check_witness(witness, source) is not Continuity.SAME:
+        last_seen = await asyncio.to_thread(get_last_seen_head_file(data_dir).load)
+        if last_seen is not None and await _check_last_seen_head(last_seen, source) is not Continuity.SAME:
             raise LogRequestRejected(
                 f"{data_dir / name} is not the log that this replica last used, or is an older copy "
                 "of it. If this is intended, start the controller with this log once before moving it"
@@ -108,12 +108,12 @@ async def _copy_log(config: ControllerConfig, name: str, target: EtcdLog, progre
         )
 
 
-async def _check_witness(witness: Witness, source: StoredLog) -> Continuity:
-    """Checks whether `source` continues the log whose head this replica last recorded in its witness file."""
+async def _check_last_seen_head(last_seen: LastSeenHead, source: StoredLog) -> Continuity:
+    """Checks whether `source` continues the log whose head this replica last recorded in its last seen head file."""
     try:
-        return await check_continuity(witness, source)
+        return await check_continuity(last_seen, source)
     except Trimmed:
-        return Continuity.SAME  # The store has been trimmed past the witnessed offset.
+        return Continuity.SAME  # The store has been trimmed past the last seen offset.
 
 
 async def _publish(marker: MovedLog, target: EtcdLog, prefix: str) -> None:
@@ -147,11 +147,11 @@ async def _contains_head(target: EtcdLog, head: Head) -> bool:
 
 
 def _retire_old_store(data_dir: Path, marker: MovedLog) -> None:
-    """Points the witness file at the new store, and renames the old store so that it is never opened again."""
-    file = get_witness_file(data_dir)
-    witness = file.load()
-    if witness is None or witness.identity == marker.source_identity:
-        file.store(Witness(marker.target_identity, marker.heads[1]))
+    """Points the last seen head file at the new store, and renames the old store so that it is never opened again."""
+    file = get_last_seen_head_file(data_dir)
+    last_seen = file.load()
+    if last_seen is None or last_seen.identity == marker.source_identity:
+        file.store(LastSeenHead(marker.target_identity, marker.heads[1]))
     for suffix in ("-wal", "-shm", "-head", ""):
         with suppress(FileNotFoundError):
             old_path = data_dir / f"{marker.source}{suffix}"

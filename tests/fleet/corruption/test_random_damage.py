@@ -134,7 +134,7 @@ class Trials:
         zone.stop()
         agent.stop()
         root.restart()
-        for version in ("checkpointed", "witnessed", "only-logged"):
+        for version in ("checkpointed", "seen", "only-logged"):
             fleet.advance(seconds=4)
             update_policy(root, "global/sip", version)
         self._save("crashed")

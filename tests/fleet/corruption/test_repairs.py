@@ -93,7 +93,7 @@ def test_log_damage_is_reported_until_the_log_verifies(fleet: Fleet) -> None:
     assert not root.attention("LOG_DAMAGED")
 
 
-def test_commit_lost_from_the_wal_is_reported_before_the_witness_has_seen_it(fleet: Fleet) -> None:
+def test_commit_lost_from_the_wal_is_reported_before_the_last_seen_head_includes_it(fleet: Fleet) -> None:
     root = fleet.root
     wal = root.data_dir / "log.sqlite-wal"
     intact_bytes = wal.stat().st_size

@@ -26,7 +26,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (LifecycleReconciler, "commit_interval_s", 0.05),
     (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
-    (continuity, "WITNESS_INTERVAL_S", 0.1),
+    (continuity, "LAST_SEEN_HEAD_INTERVAL_S", 0.1),
     (watches, "POLL_INTERVAL_S", 0.1),
 )
 

@@ -86,7 +86,7 @@ def test_existing_controller_keys_are_never_overwritten(root: Path) -> None:
     keys = (data_dir / "keys/shared.json").read_bytes()
     # It was started after an interrupted `init`, and has lost its settings since.
     (data_dir / "unfinished").mkdir()
-    (data_dir / "witness.json").touch()
+    (data_dir / "last_seen_head.json").touch()
     (root / "etc/global.toml").unlink()
     assert "already contains controller data" in init(root, "offline-2").stderr
     assert (data_dir / "keys/shared.json").read_bytes() == keys

@@ -24,7 +24,7 @@ AGENTS = [UNITS / "souverix-node.service", UNITS / "souverix-relay.service"]
 #: All but the service that installs software.
 RESTRICTED = sorted({*UNITS.glob("*.service")} - {UNITS / "souverix-updates.service"})
 
-#: Replaces a file as certificates, witnesses and archives are: by another one beside it, which takes its place.
+#: Replaces a file as certificates, last seen heads and archives are: by another one beside it, which takes its place.
 REPLACE = """
 import sys
 from pathlib import Path

@@ -9,8 +9,8 @@ import pytest
 from controller.config.sections import ControllerConfig, ControllerSection, ParentSection, TrustSection
 from controller.errors.exceptions import JournalClosed, WriteOutcomeUnknown
 from controller.eventlog.errors import LogCorrupt, LogUnavailable, OutcomeUnknown
+from controller.eventlog.last_seen_head import LastSeenHead, LastSeenHeadFile
 from controller.eventlog.port import Head, LeadershipLease
-from controller.eventlog.witness import Witness, WitnessFile
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -306,7 +306,7 @@ async def test_log_rollback_starts_a_new_persistent_incarnation(make: Make, tmp_
     ahead = Head(seen.next_offset + 5, bytes(32), seen.nonce)
     identity = one.log.identity
     await one.stop()
-    WitnessFile(tmp_path / "r1" / "witness.json").store(Witness(identity, ahead))
+    LastSeenHeadFile(tmp_path / "r1" / "last_seen_head.json").store(LastSeenHead(identity, ahead))
 
     again = await make("r1").leader()
     incarnation = again.replica.incarnation
@@ -316,7 +316,7 @@ async def test_log_rollback_starts_a_new_persistent_incarnation(make: Make, tmp_
     assert origins == {"1", incarnation}
     current = await again.log.head()
     await again.stop()
-    WitnessFile(tmp_path / "r1" / "witness.json").store(Witness(identity, current))
+    LastSeenHeadFile(tmp_path / "r1" / "last_seen_head.json").store(LastSeenHead(identity, current))
 
     third = await make("r1").leader()
     assert third.replica.incarnation == incarnation
@@ -329,8 +329,8 @@ async def test_standby_adopts_the_leaders_new_incarnation(make: Make, tmp_path: 
     seen = await before.log.head()
     identity = before.log.identity
     await before.stop()
-    WitnessFile(tmp_path / "r1" / "witness.json").store(
-        Witness(identity, Head(seen.next_offset + 5, bytes(32), seen.nonce))
+    LastSeenHeadFile(tmp_path / "r1" / "last_seen_head.json").store(
+        LastSeenHead(identity, Head(seen.next_offset + 5, bytes(32), seen.nonce))
     )
     one = await make("r1").leader()
     two = await make("r2").ready()
@@ -360,17 +360,17 @@ async def test_commits_from_memory_and_from_the_log_are_identical(make: Make) ->
     assert [(c.offset, c.SerializeToString()) for c in in_memory] == stored
 
 
-async def test_witness_is_updated_as_the_log_grows(make: Make, tmp_path: Path) -> None:
+async def test_last_seen_head_is_updated_as_the_log_grows(make: Make, tmp_path: Path) -> None:
     one = await make("r1").leader()
     await one.write("v1")
-    file = WitnessFile(tmp_path / "r1" / "witness.json")
+    file = LastSeenHeadFile(tmp_path / "r1" / "last_seen_head.json")
     head = await one.log.head()
 
     def kept() -> bool:
-        witness = file.load()
-        return witness is not None and witness.head == head
+        last_seen = file.load()
+        return last_seen is not None and last_seen.head == head
 
-    await until(kept, "the witness")
+    await until(kept, "the last seen head")
 
 
 async def test_election_retries_while_the_log_is_unavailable(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,8 +16,8 @@ from controller.config.sections import ConfigError
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import file_name
 from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable
+from controller.eventlog.last_seen_head import Continuity, LastSeenHead, check_continuity
 from controller.eventlog.port import Head
-from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.features.audit.api import AuditService
 from controller.features.peers.event_log.api import EventLogMethods
 from controller.fleet.audit.entries import write_audit
@@ -186,11 +186,11 @@ async def test_replica_on_hold_retains_files_that_others_have_pruned(leader: Com
     assert directory.segment_path(before[0]).exists()
 
 
-async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(leader: Compacting) -> None:
+async def test_last_seen_head_in_a_pruned_range_is_not_treated_as_a_rollback(leader: Compacting) -> None:
     first, *_ = await archived(leader, 150)
     log = leader.log
     offset = first.first + 3
-    seen = Witness(log.identity, Head(offset, await log.hash_before(offset), first.nonce))
+    seen = LastSeenHead(log.identity, Head(offset, await log.hash_before(offset), first.nonce))
     assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     with pytest.raises(HashUnknown):
         await log.hash_before(offset)

@@ -5,7 +5,7 @@
   ansible.builtin.shell:
     cmd: |
       test -e {{ souverix_data_dir }}/log.sqlite && echo sqlite
-      test -e {{ souverix_data_dir }}/witness.json && echo started
+      test -e {{ souverix_data_dir }}/last_seen_head.json && echo started
       grep -qs '"authority":' {{ souverix_data_dir }}/keys/shared.json && echo rotated
       test -e /etc/souverix/{{ souverix_domain }}.toml || exit 1
       grep -Eq '^[^#]*\bkind\s*=\s*.sqlite' /etc/souverix/{{ souverix_domain }}.toml || echo etcd

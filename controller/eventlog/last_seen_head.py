@@ -1,6 +1,6 @@
 """Detects whether the log was rolled back or replaced since this replica last used it.
 
-The witness is a small local file that records the store identity and the last log head that this replica saw.
+A small local file records the store identity and the last log head that this replica saw.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from souverix.trust.durable_files import write_durably
 
 
 @dataclass(frozen=True, slots=True)
-class Witness:
+class LastSeenHead:
     """The last head that this replica saw, and the identity of its store."""
 
     identity: str
@@ -31,12 +31,12 @@ class Witness:
 
 
 class Continuity(enum.Enum):
-    """The result of comparing a log with the witness."""
+    """The result of comparing a log with the last seen head."""
 
     SAME = enum.auto()
-    """The log still contains every witnessed commit."""
+    """The log still contains every commit that the replica has seen."""
     REWOUND = enum.auto()
-    """The log was rolled back: the last witnessed commits are missing or different."""
+    """The log was rolled back: the last seen commits are missing or different."""
     OTHER_LOG = enum.auto()
     """The store is different, or the log was recreated."""
 
@@ -56,38 +56,38 @@ async def contains_history(log: Log, head: Head, earlier_head: Head) -> bool:
         return True  # `earlier_head` is older than the retained history.
 
 
-async def check_continuity(witness: Witness, log: Log) -> Continuity:
+async def check_continuity(last_seen: LastSeenHead, log: Log) -> Continuity:
     """Compare an open log with the last head that this replica recorded. Raises LogUnavailable, LogCorrupt."""
     head = await log.head()
-    if witness.head.nonce != head.nonce:
+    if last_seen.head.nonce != head.nonce:
         return Continuity.OTHER_LOG
-    if not await contains_history(log, head, witness.head):
+    if not await contains_history(log, head, last_seen.head):
         return Continuity.REWOUND
-    return Continuity.SAME if witness.identity == log.identity else Continuity.OTHER_LOG
+    return Continuity.SAME if last_seen.identity == log.identity else Continuity.OTHER_LOG
 
 
-async def is_log_lost(witness: Witness, log: Log) -> bool:
-    """Return whether the log recorded in the witness file is now missing, empty, or replaced by a different log.
+async def is_log_lost(last_seen: LastSeenHead, log: Log) -> bool:
+    """Return whether the log recorded in the last seen head file is now missing, empty, or replaced by a different log.
 
     This never creates the log, because an empty log would block a restore. Raises LogUnavailable, LogRequestRejected,
     LogCorrupt.
     """
-    if not witness.head.next_offset:
+    if not last_seen.head.next_offset:
         return False
     if not await log.exists():
         return True
-    head = await log.open(witness.head.nonce)
-    return head.nonce != witness.head.nonce or not head.next_offset
+    head = await log.open(last_seen.head.nonce)
+    return head.nonce != last_seen.head.nonce or not head.next_offset
 
 
-class WitnessFile:
-    """The witness file on the local disk. All methods block."""
+class LastSeenHeadFile:
+    """The last seen head file on the local disk. All methods block."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def load(self) -> Witness | None:
-        """Return the stored witness; None if there is none. Raises LogCorrupt if it is unreadable."""
+    def load(self) -> LastSeenHead | None:
+        """Return the stored last seen head; None if there is none. Raises LogCorrupt if it is unreadable."""
         try:
             text = self._path.read_text()
         except FileNotFoundError:
@@ -101,25 +101,25 @@ class WitnessFile:
             )
             if len(head.hash) != HASH_BYTES or len(head.nonce) != NONCE_BYTES:
                 raise ValueError("invalid hash or nonce length")
-            return Witness(str(fields["identity"]), head, int(fields.get("fencing_token", 0)))
+            return LastSeenHead(str(fields["identity"]), head, int(fields.get("fencing_token", 0)))
         except (ValueError, KeyError, TypeError) as error:
             raise LogCorrupt(
                 f"failed to parse {self._path} ({error}); if you are sure that the log is intact, "
                 "delete this file to accept the log in its current state"
             ) from error
 
-    def store(self, witness: Witness) -> None:
-        """Replace the witness file atomically and durably. Raises OSError."""
+    def store(self, last_seen: LastSeenHead) -> None:
+        """Replace the last seen head file atomically and durably. Raises OSError."""
         fields = {
-            "identity": witness.identity,
-            "nonce": witness.head.nonce.hex(),
-            "next_offset": witness.head.next_offset,
-            "hash": witness.head.hash.hex(),
-            "fencing_token": witness.fencing_token,
+            "identity": last_seen.identity,
+            "nonce": last_seen.head.nonce.hex(),
+            "next_offset": last_seen.head.next_offset,
+            "hash": last_seen.head.hash.hex(),
+            "fencing_token": last_seen.fencing_token,
         }
         self._path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(self._path, json.dumps(fields).encode())
 
     def remove(self) -> None:
-        """Delete the witness file. Raises OSError."""
+        """Delete the last seen head file. Raises OSError."""
         self._path.unlink(missing_ok=True)
