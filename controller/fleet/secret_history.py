@@ -11,6 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cache, partial
 
+from souverix.internal.v1.facts_pb2 import CommandFact, SecretsAdded
+
 from controller.fleet.declared_secrets import iter_spec_secrets, iter_subject_secrets, list_secret_holders
 from controller.fleet.secret_keys import compute_revocation_digest, find_unexposed_key_names
 from controller.fleet.state_view import get_resource_name
@@ -24,7 +26,7 @@ from federation.events.aspects import (
     POLICY_HISTORY,
     POLICY_REVISION,
     RETIREMENT,
-    ROLLOUT_MARKS,
+    ROLLOUT_DECISION_LOG,
     SECRET_KEY,
     SECRETS_ADDED,
     SITE_CLEARANCE,
@@ -33,7 +35,6 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import CommandFact, SecretsAdded
 from souverix.trust.secret_values import PREFIX, compute_secret_id, parse_key_domain, parse_key_name
 from souverix.v1.job_pb2 import JobSpec
 from souverix.v1.node_pb2 import DesiredState
@@ -50,7 +51,7 @@ SCANNED_ASPECTS: tuple[Aspect, ...] = (
     POLICY_HISTORY,
     POLICY_REVISION,
     RETIREMENT,
-    ROLLOUT_MARKS,
+    ROLLOUT_DECISION_LOG,
     SECRET_KEY,
     SECRETS_ADDED,
     SITE_CLEARANCE,

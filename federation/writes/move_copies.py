@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
+from souverix.internal.v1.facts_pb2 import Placement
 
 from federation.events.aspects import (
     ARTIFACT_VERDICT,
@@ -25,7 +26,7 @@ from federation.events.aspects import (
     POLICY_REVISION,
     RELEASE_CLAIM,
     REVOCATION,
-    ROLLOUT_MARKS,
+    ROLLOUT_DECISION_LOG,
     SECRETS_ADDED,
     SITE_CLEARANCE,
 )
@@ -41,7 +42,6 @@ from federation.writes.placement import copy_write, find_late_writes, is_outrank
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
-from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import domain_pb2, graph_pb2, move_pb2
 
@@ -67,7 +67,7 @@ COPIED_ASPECTS: Final = frozenset(
         ENROLLMENT,
         POLICY_HISTORY,
         POLICY_REVISION,
-        ROLLOUT_MARKS,
+        ROLLOUT_DECISION_LOG,
         SECRETS_ADDED,
         SITE_CLEARANCE,
     }

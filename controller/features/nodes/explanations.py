@@ -25,8 +25,8 @@ from controller.fleet.desired.effective import (
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD, VERSION_FIELD
 from controller.fleet.held_reports import find_held_report
 from controller.fleet.lifecycle.updates import display_lifecycle
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import find_primary_component
 from controller.fleet.twin.fields import parse_resource_id

@@ -24,7 +24,7 @@ from controller.features.peers.review.preview import ImportReview
 from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.revisions.decisions import RolloutId
 from controller.nodelink.gauges import GaugePublisher
 from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness

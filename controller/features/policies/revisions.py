@@ -33,7 +33,7 @@ def build_revision_message(
     state_view: StateView, history: PolicyHistory, revision: Revision
 ) -> policy_pb2.PolicyRevision:
     """Converts a revision to its API message."""
-    record, marks = revision.record, revision.marks
+    record, decisions = revision.record, revision.decisions
     state, reason = _get_revision_state(state_view, history, revision)
     return policy_pb2.PolicyRevision(
         id=revision.id,
@@ -44,7 +44,7 @@ def build_revision_message(
         deleted=record.deleted,
         state=state,
         reason=reason,
-        approver=marks.approval.approver if marks.approval else "",
+        approver=decisions.approval.approver if decisions.approval else "",
         release_digests=record.release_digests,
         is_undo_target=revision is undo_target(history),
     )
@@ -124,5 +124,5 @@ def _get_revision_state(
 
 def _stop_reason(revision: Revision) -> str:
     """Describes who paused or aborted a revision, and why."""
-    stop = revision.marks.stops[0]
+    stop = revision.decisions.stops[0]
     return f"by {stop.principal}: {stop.reason}" if stop.reason else f"by {stop.principal}"

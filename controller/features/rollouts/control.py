@@ -13,7 +13,7 @@ from controller.features.rollouts.rollout import read_rollout, read_run_record
 from controller.features.rollouts.status import build_rollout_message, parse_run_name
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.resource import POLICY, ResourceKind
-from controller.fleet.revisions import marks
+from controller.fleet.revisions import decisions
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_GROUPS, MAX_TTL_MS, exception_key
@@ -238,9 +238,9 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
         check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
             _require_second_user(principal, [job.author], job.name)
-            draft = marks.draft_approval(state_view, job.rollout, principal, job.spec.strategy, state_view.wall_ms)
+            draft = decisions.draft_approval(state_view, job.rollout, principal, job.spec.strategy, state_view.wall_ms)
         else:
-            draft = marks.draft_resume(state_view, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY)
+            draft = decisions.draft_resume(state_view, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY)
     if draft is not None:
         context.write(*draft[0], draft[1])
 
@@ -252,7 +252,7 @@ def _require_controllable(job: Job, request: ControlRolloutRequest, now_ms: int)
 
 
 def _require_running(job: Job, now_ms: int, *, may_be_aborted: bool = False) -> None:
-    if job.marks.has_abort and not may_be_aborted:
+    if job.decisions.has_abort and not may_be_aborted:
         raise WrongState(f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name)
     if job.has_expired(now_ms):
         raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)

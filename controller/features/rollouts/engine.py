@@ -14,6 +14,7 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
+from souverix.internal.v1.facts_pb2 import RolloutRun
 
 from controller.features.rollouts.accounts import has_slots
 from controller.features.rollouts.coalescing import find_write_time_ms
@@ -36,7 +37,7 @@ from controller.features.rollouts.step_drafts import start_job_steps, start_poli
 from controller.features.rollouts.waits import describe_waits
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, find_step, read_assignment
-from controller.fleet.revisions import marks
+from controller.fleet.revisions import decisions
 from controller.fleet.revisions.sites import (
     ClearanceDraft,
     draft_clearance,
@@ -56,7 +57,6 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
-from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 #: The node aspects that affect rollout counts. When one changes, the node's row is refreshed before the next decision.
@@ -79,7 +79,7 @@ class RolloutDecision(NamedTuple):
     """A domain's next actions for one rollout."""
 
     rollout: Rollout
-    #: The record and the marks to write, or None if they are up to date.
+    #: The record and the decisions to write, or None if they are up to date.
     update: NextRun | None = None
     starts: Sequence[StepStart] = ()
     #: When to re-evaluate the run even if nothing changes, in milliseconds since the epoch.
@@ -252,7 +252,7 @@ class Engine:
 
         # Propagate a child's pause or abort in the same commit as the failure counts that caused it.
         propagates_child_stop = (
-            rollout.id is not None and marks.draft_adoption(state, rollout.id, run.domain) is not None
+            rollout.id is not None and decisions.draft_adoption(state, rollout.id, run.domain) is not None
         )
         site_stop = self._find_new_site_failure(rollout, tree_view, now_ms)
         update = next_run(
@@ -339,14 +339,14 @@ class Engine:
 
     def _draft_stop(
         self, state_view: StateView, rollout: Rollout, stop: AutomaticStop, now_ms: int
-    ) -> marks.MarksDraft | None:
+    ) -> decisions.DecisionLogDraft | None:
         """Builds the record for an automatic pause or abort. Returns None if there is nothing new to record."""
         if rollout.id is None:
             return None
-        run, draft = rollout.run, marks.draft_stop
+        run, draft = rollout.run, decisions.draft_stop
         if rollout.site:
             record = read_run_record(state_view, run, run.domain)
-            draft = partial(marks.draft_local_stop, run_record=record)
+            draft = partial(decisions.draft_local_stop, run_record=record)
         principal = f"controller:{self._controller}"
         return draft(state_view, rollout.id, run.domain, **stop._asdict(), principal=principal, now_ms=now_ms)
 
@@ -355,24 +355,24 @@ class Engine:
         run, record, now_ms = rollout.run, update.record, proposal.wall_ms
         principal = f"controller:{self._controller}"
 
-        def write_marks(draft: marks.MarksDraft | ClearanceDraft | None) -> None:
+        def write_decisions(draft: decisions.DecisionLogDraft | ClearanceDraft | None) -> None:
             if draft is not None:
                 key: Key[Any] = draft[0]
                 proposal.write(*key, draft[1], principal=principal, unconfirmed=unconfirmed)
 
         if not run.is_job:
-            write_marks(draft_end_of_holds(proposal, run))
+            write_decisions(draft_end_of_holds(proposal, run))
         if rollout.id is not None:
             if stop := update.stop:
-                write_marks(self._draft_stop(proposal, rollout, stop, now_ms))
+                write_decisions(self._draft_stop(proposal, rollout, stop, now_ms))
             elif rollout.site and record.epoch != read_run_record(proposal, run, run.domain).epoch:
-                write_marks(draft_resume_with_site(proposal, rollout))
-            write_marks(child_stop_draft := marks.draft_adoption(proposal, rollout.id, run.domain))
+                write_decisions(draft_resume_with_site(proposal, rollout))
+            write_decisions(child_stop_draft := decisions.draft_adoption(proposal, rollout.id, run.domain))
             if child_stop_draft is None:
                 if update.should_promote and run.is_owner:
-                    write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
+                    write_decisions(decisions.draft_promotion(proposal, rollout.id, now_ms))
                 elif update.should_promote or update.is_for_sites_only:
-                    write_marks(draft_clearance(proposal, rollout.id, run.domain, now_ms))
+                    write_decisions(draft_clearance(proposal, rollout.id, run.domain, now_ms))
             if (stop or child_stop_draft) and rollout.is_lead and (stopped_rollout := read_rollout(proposal, run)):
                 previous_state = record.state
                 set_state(record, stopped_rollout)

@@ -12,6 +12,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 import numpy as np
+from souverix.internal.v1.facts_pb2 import CanaryCandidate, WaveWait
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
 from controller.features.rollouts.groups import GroupLimits
@@ -37,7 +38,6 @@ from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
-from souverix.internal.v1.facts_pb2 import CanaryCandidate, WaveWait
 from souverix.v1 import node_pb2
 
 #: The maximum number of steps that one decision starts. It applies separately to steps with and without a new slot.
@@ -526,7 +526,9 @@ def _classify_for_job(rollout: Rollout, assignment: Assignment, *, is_selected: 
     step = find_step(assignment, rollout.run.name) or Step()
     # Compare deadlines to distinguish this job from a deleted job with the same name.
     has_started = rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
-    if has_started and not (rollout.job and is_job_step_retried(step, rollout.target, rollout.job.marks.local_retries)):
+    if has_started and not (
+        rollout.job and is_job_step_retried(step, rollout.target, rollout.job.decisions.local_retries)
+    ):
         return _classify_by_step(step)
     if not (is_selected or has_started):
         return NodeClass()

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
-from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
-from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -28,7 +29,7 @@ class Rollout:
     revision: str = ""
     #: The ID of the revision that nodes move to, or an empty string for none.
     target: str = ""
-    #: Where the marks of `revision` are stored.
+    #: Where the decisions of `revision` are stored.
     id: RolloutId | None = None
     is_staged: bool = True
     #: Whether the target has passed all waves of the lead domain.
@@ -71,7 +72,7 @@ class Rollout:
     def local_stops(self) -> list[RolloutStop]:
         """The local stops of the domain and its ancestors that apply to `revision`. Aborts come first."""
         source = self.job or (self.history and self.history.find(self.revision))
-        return source.marks.local_stops if source else []
+        return source.decisions.local_stops if source else []
 
     def matches_record(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
@@ -144,14 +145,14 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
         is_stable=target is None or target.has_passed_waves,
         is_paused=current.is_paused,
         is_aborted=current.is_aborted,
-        stop_reason=_stop_reason(current.marks),
-        stopped_by=_name_stopping_users(current.marks),
+        stop_reason=_stop_reason(current.decisions),
+        stopped_by=_name_stopping_users(current.decisions),
         approval_blocker=approval_blocker,
         # A bundle arrives long after the emergency, and the site may never have run the revision's content.
         skips_waves=current.skips_waves and not history.site,
-        epoch=f"{current.id}/{(target or current).marks.resumes}",
+        epoch=f"{current.id}/{(target or current).decisions.resumes}",
         site=history.site,
-        site_stops=_find_site_stops(current.marks),
+        site_stops=_find_site_stops(current.decisions),
         history=history,
     )
 
@@ -164,21 +165,21 @@ def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
         target=job.revision,
         id=job.rollout,
         is_stable=job.passed_ms is not None,
-        is_paused=job.marks.is_paused,
-        is_aborted=job.marks.has_abort,
-        stop_reason=_stop_reason(job.marks),
-        stopped_by=_name_stopping_users(job.marks),
+        is_paused=job.decisions.is_paused,
+        is_aborted=job.decisions.has_abort,
+        stop_reason=_stop_reason(job.decisions),
+        stopped_by=_name_stopping_users(job.decisions),
         approval_blocker=jobs.why_unapproved(job),
-        epoch=f"{job.revision}/{job.marks.resumes}",
+        epoch=f"{job.revision}/{job.decisions.resumes}",
         site=job.site,
         is_withheld=job.is_withheld,
-        site_stops=_find_site_stops(job.marks),
+        site_stops=_find_site_stops(job.decisions),
         job=job,
     )
 
 
-def _find_site_stops(marks: Marks) -> tuple[RolloutStop, ...]:
-    return tuple(stop for stop in marks.local_stops if not is_manual(stop))
+def _find_site_stops(decisions: DecisionLog) -> tuple[RolloutStop, ...]:
+    return tuple(stop for stop in decisions.local_stops if not is_manual(stop))
 
 
 def describe_local_stops(rollout: Rollout) -> str:
@@ -197,14 +198,14 @@ def describe_local_stops(rollout: Rollout) -> str:
     return "; ".join(dict.fromkeys(descriptions))
 
 
-def _stop_reason(marks: Marks) -> str:
-    return next((stop.reason for stop in marks.stops if stop.reason), "")
+def _stop_reason(decisions: DecisionLog) -> str:
+    return next((stop.reason for stop in decisions.stops if stop.reason), "")
 
 
-def _name_stopping_users(marks: Marks) -> str:
+def _name_stopping_users(decisions: DecisionLog) -> str:
     return ", ".join(
         f"{'aborted' if stop.abort else 'paused'} by {stop.principal}"
-        for stop in marks.stops
+        for stop in decisions.stops
         # The reason of a pause that is inherited from an earlier revision already names the user.
         if is_manual(stop) and stop.principal not in stop.reason
     )

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
 from controller.features.rollouts.accounts import (
     free_written_off,
     has_slots,
@@ -41,7 +43,7 @@ from controller.features.rollouts.sites import (
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.features.rollouts.waits import merge_waits
-from controller.fleet.revisions.marks import MAX_APPLIED_REVISIONS
+from controller.fleet.revisions.decisions import MAX_APPLIED_REVISIONS
 from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree
 from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.runs import DomainRun
@@ -50,7 +52,6 @@ from controller.fleet.state_view import summarize_names
 from federation.events.identifiers import Origin
 from federation.state.name_collisions import find_domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 
 #: The maximum number of nodes or domains listed in a status message.

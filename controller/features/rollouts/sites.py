@@ -4,17 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
 from controller.features.rollouts.counts import count_nodes, sum_by_wave
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
+from controller.fleet.revisions.decisions import (
+    MAX_REASON_LENGTH,
+    DecisionLogDraft,
+    draft_local_resume,
+    read_local_decisions,
+)
 from controller.fleet.revisions.holds import is_manual
-from controller.fleet.revisions.marks import MAX_REASON_LENGTH, MarksDraft, draft_local_resume, read_local_marks
 from controller.fleet.revisions.sites import list_sites
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.state_view import StateView, summarize_names
 from federation.state.name_collisions import is_hidden_by_collision
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1 import rollout_pb2
 
@@ -65,7 +71,7 @@ def iter_site_failures(
                 yield from in_site.site_stops
 
 
-def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> MarksDraft | None:
+def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> DecisionLogDraft | None:
     """Drafts a resume of a site's subdomain that `onFailure` has paused, once the site as a whole is no longer stopped.
 
     Returns None if there is nothing to lift, or if a user has stopped the subdomain too.
@@ -76,7 +82,7 @@ def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> MarksDraf
     stopped_domains = {stop.domain for stop in rollout.site_stops}
     if domain not in stopped_domains or rollout.site in stopped_domains:
         return None
-    stops = read_local_marks(state_view, rollout.id, domain).stops
+    stops = read_local_decisions(state_view, rollout.id, domain).stops
     if any(stop.domain == domain and is_manual(stop) for stop in stops):
         return None
     return draft_local_resume(state_view, rollout.id, domain)

@@ -1,7 +1,7 @@
 """The decision table that determines a rollout's state.
 
-Disconnected controllers can approve, stop and promote a revision concurrently, and their marks arrive in any order. The
-state is therefore derived from the current records alone, never from the previous state.
+Disconnected controllers can approve, stop and promote a revision concurrently, and their decisions arrive in any order.
+The state is therefore derived from the current records alone, never from the previous state.
 """
 
 from __future__ import annotations

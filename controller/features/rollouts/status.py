@@ -10,6 +10,8 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import Rollout, describe_local_stops, read_rollout, read_run_record
@@ -26,7 +28,6 @@ from controller.fleet.state_view import StateView, get_authority_table, summariz
 from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
-from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"
@@ -178,8 +179,8 @@ def _build_base_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.R
     if history and latest:
         status.revision, status.summary = latest.id, _summarize_revision(latest)
         status.stable_revision, status.target_revision = id_or_empty(history.stable), rollout.target
-    if (source := job or latest) and source.marks.approval:
-        status.approver = source.marks.approval.approver
+    if (source := job or latest) and source.decisions.approval:
+        status.approver = source.decisions.approval.approver
     return status
 
 

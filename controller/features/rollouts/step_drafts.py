@@ -100,7 +100,7 @@ def start_job_steps(
             wave=start.wave,
             is_wave_by_id=_is_wave_by_id(rollout, start),
             expire_ms=job.expire_ms,
-            local_retries=job.marks.local_retries,
+            local_retries=job.decisions.local_retries,
             now_ms=now_ms,
         )
         if result is not StartResult.NOTHING:

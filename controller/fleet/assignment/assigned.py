@@ -39,8 +39,8 @@ from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
-from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker

@@ -92,8 +92,8 @@ def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
     job = read_job(node.facts, step.source, node.domain)
     if job is None or job.expire_ms != step.expire_time.ToMilliseconds() or job.has_expired(now_ms):
         return ChangeVerdict(("the job has expired or was deleted",), None)
-    if job.marks.has_abort or job.marks.is_paused:
-        state = "aborted" if job.marks.has_abort else "paused"
+    if job.decisions.has_abort or job.decisions.is_paused:
+        state = "aborted" if job.decisions.has_abort else "paused"
         return ChangeVerdict((f"the job is {state}",), None)
     verdict = check_constraints(node, job.name, now_ms)
     return ChangeVerdict(verdict.reasons, min(verdict.until_ms or job.expire_ms, job.expire_ms))

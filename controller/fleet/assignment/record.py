@@ -8,7 +8,7 @@ from typing import Final
 
 from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.state_view import StateView, committed_state
 from federation.events.aspects import NODE_ASSIGNMENT, PLACEMENT, POLICY_REVISION
 from federation.events.identifiers import Key, StreamId

@@ -100,7 +100,7 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     is_success = step.state == StepPhase.SUCCEEDED.value
     if step.HasField("expire_time"):
         job = read_job(assignments.state_view, step.source, assignments.domain) if is_success else None
-        return job is not None and job.passed_ms is None and not job.marks.has_abort
+        return job is not None and job.passed_ms is None and not job.decisions.has_abort
     history = assignments.staged.get(step.source)
     target = history.target if history else None
     if history is None or target is None or target.id != step.revision:

@@ -44,7 +44,7 @@ _AUDITED_FIELDS: Final = {
     "ReconnectIncident": "kind resolve_time",
     "CommandFact": "action nodes expire_time override_constraints",
     "DomainMove": "parent successor phase open_writers",
-    "RolloutMarks": "approval stops resumes retries",
+    "RolloutDecisionLog": "approval stops resumes retries",
     "RolloutApproval": "approver strategy",
     "RolloutStop": "abort reason domain revision",
     "RolloutRun": "state released_waves",

@@ -6,7 +6,10 @@ import hashlib
 from functools import partial
 from typing import Final
 
+from souverix.internal.v1.facts_pb2 import Existence
+
 from controller.fleet.domain_rules import find_approval_domain, path_to
+from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import (
     PolicyHistory,
     Revision,
@@ -17,12 +20,10 @@ from controller.fleet.revisions.history import (
     with_snapshot,
 )
 from controller.fleet.revisions.holds import Hold, read_fields
-from controller.fleet.revisions.marks import RolloutId, Writer
 from controller.fleet.state_view import StateView, committed_state, exists, timestamp
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import Existence
 from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 
@@ -226,7 +227,7 @@ def _is_upstream_of(state_view: StateView, domain: str) -> bool:
 def _is_reviewed(history: PolicyHistory) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
     latest = history.latest
-    is_settled = latest is None or latest.is_stable or latest.marks.approval is not None
+    is_settled = latest is None or latest.is_stable or latest.decisions.approval is not None
     return is_settled and not history.awaits_approval
 
 

@@ -30,11 +30,18 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.decisions import DecisionLog, RolloutId, read_decisions, read_local_decisions
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
-from controller.fleet.revisions.marks import Marks, RolloutId, read_local_marks, read_marks
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, get_resource_name
-from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE
+from federation.events.aspects import (
+    EXISTENCE,
+    POLICY,
+    POLICY_HISTORY,
+    POLICY_REVISION,
+    ROLLOUT_DECISION_LOG,
+    SITE_CLEARANCE,
+)
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from federation.events.merge import Siblings
@@ -48,7 +55,7 @@ from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: The aspects that affect a policy history, in addition to the policy's existence.
 REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
-    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE}
+    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_DECISION_LOG, SITE_CLEARANCE}
 )
 
 #: The collections that policy histories are read from.
@@ -66,7 +73,7 @@ class Revision:
     policy: str
     id: str
     record: RevisionRecord
-    marks: Marks
+    decisions: DecisionLog
     #: Whether the revision lost a conflict.
     is_loser: bool
     #: The users' pauses and aborts that stop this revision, including those of earlier revisions. See `holds.py`.
@@ -116,7 +123,7 @@ class Revision:
     @cached_property
     def time_ms(self) -> int:
         """The approval time, or the creation time if the revision has no approval."""
-        approval = self.marks.approval
+        approval = self.decisions.approval
         return (approval.approve_time if approval else self.record.create_time).ToMilliseconds()
 
     @cached_property
@@ -128,9 +135,9 @@ class Revision:
         if not self.is_staged:
             return self.record.create_time.ToMilliseconds()
         # A site must follow an abort of a revision that no other domain regards as stable.
-        if self.marks.stable_ms is None and not self.marks.has_abort:
+        if self.decisions.stable_ms is None and not self.decisions.has_abort:
             return self.site_passed_ms
-        return self.marks.stable_ms
+        return self.decisions.stable_ms
 
     @property
     def has_passed_waves(self) -> bool:
@@ -141,7 +148,7 @@ class Revision:
     @property
     def is_stopped_midway(self) -> bool:
         """Whether a local stop is active, other than a pause after the subtree had finished with the revision."""
-        return any(stop.abort or self.id not in stop.applied_revisions for stop in self.marks.local_stops)
+        return any(stop.abort or self.id not in stop.applied_revisions for stop in self.decisions.local_stops)
 
     @property
     def needs_approval(self) -> bool:
@@ -151,12 +158,12 @@ class Revision:
     @property
     def is_under_review(self) -> bool:
         """Whether changes to the strategy take effect only with an approval."""
-        return self.needs_approval or self.marks.approval is not None
+        return self.needs_approval or self.decisions.approval is not None
 
     @cached_property
     def is_approved(self) -> bool:
         """Whether the revision has an approval, or needs none."""
-        return self.marks.approval is not None or not self.needs_approval
+        return self.decisions.approval is not None or not self.needs_approval
 
     @property
     def is_stable(self) -> bool:
@@ -171,14 +178,14 @@ class Revision:
         """
         return any(
             not (self.spec.enforced and is_manual(stop)) if stop.is_local else self.stable_ms is None
-            for stop in self.marks.stops
+            for stop in self.decisions.stops
             if stop.abort
         )
 
     @property
     def is_paused(self) -> bool:
         """Whether a pause or an abort keeps further nodes from starting the revision."""
-        return self.marks.is_paused
+        return self.decisions.is_paused
 
 
 @dataclass(frozen=True, eq=False)
@@ -250,7 +257,7 @@ class PolicyHistory:
             (
                 revision
                 for revision in self._eligible_revisions()
-                if revision.is_stable or revision.marks.stable_ms is not None
+                if revision.is_stable or revision.decisions.stable_ms is not None
             ),
             None,
         )
@@ -283,7 +290,7 @@ class PolicyHistory:
         current = self.current
         if current is None or (current is self.latest and not current.is_under_review):
             return self.last_spec.strategy
-        return (current.marks.approval or current.spec).strategy
+        return (current.decisions.approval or current.spec).strategy
 
     @cached_property
     def awaits_approval(self) -> bool:
@@ -294,7 +301,7 @@ class PolicyHistory:
     @property
     def local_retries(self) -> int:
         """How often the domain and its ancestors have retried the policy's rollouts locally."""
-        return self.latest.marks.local_retries if self.latest else 0
+        return self.latest.decisions.local_retries if self.latest else 0
 
     @property
     def revisions_with_releases(self) -> tuple[Revision, ...]:
@@ -400,8 +407,8 @@ def get_history_keys(state: FederationState, domain: str) -> list[Key]:
     keys: list[Key] = []
     for kind, aspects in (
         ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
-        ("revisions", (POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE)),
-        ("stops", (ROLLOUT_MARKS, SITE_CLEARANCE)),
+        ("revisions", (POLICY_REVISION, ROLLOUT_DECISION_LOG, SITE_CLEARANCE)),
+        ("stops", (ROLLOUT_DECISION_LOG, SITE_CLEARANCE)),
     ):
         keys += (Key(domain, subject, aspect) for subject in state.iter_subjects(domain, kind) for aspect in aspects)
     return keys
@@ -436,7 +443,7 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     writes = state_view.siblings(Key(owner, subject, POLICY_HISTORY))
     index = _merge_indexes(writes, spec if is_live else None)
     revisions = _add_holds(list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers)))
-    if local_stops := read_local_marks(state_view, RolloutId(owner, policy, ""), domain).stops:
+    if local_stops := read_local_decisions(state_view, RolloutId(owner, policy, ""), domain).stops:
         revisions = _add_local_stops(
             revisions, local_stops, partial(_read_revisions, state_view, owner, policy, domain)
         )
@@ -470,8 +477,8 @@ def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
     pause = RolloutStop(
         reason=f"revision {target.id} is being undone", principal=f"controller:{history.owner}", domain=history.owner
     )
-    marks = target.marks._replace(stops=(*target.marks.stops, pause))
-    revisions[position] = replace(target, marks=marks)
+    decisions = target.decisions._replace(stops=(*target.decisions.stops, pause))
+    revisions[position] = replace(target, decisions=decisions)
     return replace(history, revisions=tuple(revisions))
 
 
@@ -482,13 +489,13 @@ def _read_revisions(
     for revision_id in ids:
         rollout = RolloutId(owner, policy, revision_id)
         if write := state_view.winner(Key(owner, rollout.subject, POLICY_REVISION)):
-            record, marks = write.body(), read_marks(state_view, rollout, domain)
+            record, decisions = write.body(), read_decisions(state_view, rollout, domain)
             is_cleared = site and read_clearance_ms(state_view, rollout, owner) is not None
-            is_aborted_upstream = any(stop.abort and not stop.is_local for stop in marks.stops)
+            is_aborted_upstream = any(stop.abort and not stop.is_local for stop in decisions.stops)
             yield Revision(
                 *rollout,
                 record,
-                marks,
+                decisions,
                 revision_id in loser_ids,
                 site=site,
                 site_passed_ms=read_clearance_ms(state_view, rollout, site) if site else None,
@@ -505,11 +512,11 @@ def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
     # The stops of revisions before the stable one are obsolete.
     for position in range(min(stable_positions, default=len(revisions) - 1), -1, -1):
         revision = revisions[position]
-        manual_stops = [stop for stop in revision.marks.stops if is_manual(stop) and not stop.is_local]
+        manual_stops = [stop for stop in revision.decisions.stops if is_manual(stop) and not stop.is_local]
         if not (holds or manual_stops):
             continue
         fields = read_fields(revision.spec)
-        holds = [hold for hold in holds if hold.stop.id not in revision.marks.resumed_stops]
+        holds = [hold for hold in holds if hold.stop.id not in revision.decisions.resumed_stops]
         is_lifted = revision.is_retry or revision.is_deletion
         inherited = [hold for hold in holds if not is_lifted and hold.retained_fields(fields)]
         own = []
@@ -520,9 +527,9 @@ def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
         # The edit that won a conflict is not based on the edit that lost, so the loser cannot have replaced anything.
         holds = [*(holds if revision.is_loser else inherited), *own]
         if revision.is_staged:
-            stops = (*revision.marks.stops, *(hold.as_pause() for hold in inherited))
+            stops = (*revision.decisions.stops, *(hold.as_pause() for hold in inherited))
             revisions[position] = replace(
-                revision, marks=revision.marks._replace(stops=stops), holds=(*inherited, *own)
+                revision, decisions=revision.decisions._replace(stops=stops), holds=(*inherited, *own)
             )
     return tuple(revisions)
 
@@ -572,16 +579,16 @@ def _add_local_stops(
         stopped_positions = [*range(start, end), *_iter_held(revisions, start, end, stop)]
         for position in stopped_positions:
             revision = revisions[position]
-            if revision.is_staged and stop not in revision.marks.stops:
-                revisions[position] = replace(revision, marks=revision.marks.with_stops([stop]))
+            if revision.is_staged and stop not in revision.decisions.stops:
+                revisions[position] = replace(revision, decisions=revision.decisions.with_stops([stop]))
         is_obsolete = retained_ids.isdisjoint(revisions[each].id for each in stopped_positions)
         if is_obsolete or end == len(revisions):
             continue
         previous, stop_ms = revisions[end], stop.time.ToMilliseconds()
         retained_ids.add(previous.id)
         if stop.abort and not previous.has_passed_waves:
-            marks = previous.marks._replace(stable_ms=previous.stable_ms or stop_ms)
-            revisions[end] = replace(previous, marks=marks, site_passed_ms=stop_ms)
+            decisions = previous.decisions._replace(stable_ms=previous.stable_ms or stop_ms)
+            revisions[end] = replace(previous, decisions=decisions, site_passed_ms=stop_ms)
     return tuple(revision for revision in revisions if revision.id in retained_ids)
 
 

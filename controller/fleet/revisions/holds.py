@@ -8,9 +8,9 @@ because nobody has said which field was at fault.
 A user's abort holds later revisions in the same way, as a pause. Automatic stops do not, because the new revision's
 canary detects the failure again.
 
-A user's local stop (see `marks.py`) holds later revisions in its subtree, with three differences. The paused change is
-measured from the revision that the subtree ran before. An abort holds them as an abort. A promotion or a retry upstream
-does not end the hold.
+A user's local stop (see `decisions.py`) holds later revisions in its subtree, with three differences. The paused change
+is measured from the revision that the subtree ran before. An abort holds them as an abort. A promotion or a retry
+upstream does not end the hold.
 
 Holds are derived when a history is read, and are not copied by the edit. They therefore also cover an edit that was
 concurrent with the pause, or that was awaiting approval.

@@ -11,7 +11,7 @@ A site normally starts a rollout only once it is stable. Two *clearances* take t
 
 from __future__ import annotations
 
-from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.state_view import StateView, timestamp
 from federation.events.aspects import SITE_CLEARANCE
 from federation.events.identifiers import Key

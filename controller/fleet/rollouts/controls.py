@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from controller.fleet.revisions import marks
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
+from controller.fleet.revisions import decisions
+from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
-from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.gates import describe_changed_release
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
-from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 
@@ -59,7 +60,7 @@ def undo_target(history: PolicyHistory) -> Revision | None:
 
 def draft_user_stop(
     state_view: StateView, rollout: RolloutId, request: rollout_pb2.ControlRolloutRequest, principal: str, now_ms: int
-) -> MarksDraft | None:
+) -> DecisionLogDraft | None:
     """Drafts a user's pause or abort of a policy or job rollout.
 
     Repeating an action replaces the user's earlier entry. The new entry has a new ID, so a concurrent resume does not
@@ -72,11 +73,11 @@ def draft_user_stop(
         principal: The requesting user.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    draft = marks.draft_stop(
+    draft = decisions.draft_stop(
         state_view,
         rollout,
         rollout.owner,
-        cause=f"{principal} {now_ms} {marks.read_marks(state_view, rollout).resumes}",
+        cause=f"{principal} {now_ms} {decisions.read_decisions(state_view, rollout).resumes}",
         abort=request.action == rollout_pb2.ROLLOUT_ACTION_ABORT,
         reason=request.reason,
         principal=principal,
@@ -117,10 +118,10 @@ def stop_locally(
         now_ms: The current time, in milliseconds since the epoch.
         abort: Whether to abort instead of pausing.
     """
-    resumes = marks.read_local_marks(state_view, rollout, domain).resumes
+    resumes = decisions.read_local_decisions(state_view, rollout, domain).resumes
     run = DomainRun(domain, rollout.owner, f"policies/{rollout.name}")
     record = None if rollout.is_job else run.key_in(domain).read(state_view)
-    if draft := marks.draft_local_stop(
+    if draft := decisions.draft_local_stop(
         state_view,
         rollout,
         domain,
@@ -152,8 +153,8 @@ class _PolicyAction:
         if reason := describe_changed_release(self.state_view, self.latest):
             raise self._wrong_state_error(reason)
         strategy = self.history.last_spec.strategy
-        draft = marks.draft_approval(self.state_view, self.latest.rollout, self.principal, strategy, self.now_ms)
-        return self._write_marks(self.latest, draft)
+        draft = decisions.draft_approval(self.state_view, self.latest.rollout, self.principal, strategy, self.now_ms)
+        return self._write_decisions(self.latest, draft)
 
     def stop(self, default: Revision | None) -> str:
         """Pauses or aborts the requested revision, or `default` if the request specifies none.
@@ -165,7 +166,7 @@ class _PolicyAction:
         revision = self._requested_revision() or default
         self._require_staged(revision)
         draft = draft_user_stop(self.state_view, revision.rollout, self.request, self.principal, self.now_ms)
-        return self._write_marks(revision, draft)
+        return self._write_decisions(revision, draft)
 
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
@@ -181,8 +182,8 @@ class _PolicyAction:
             )
         is_stable = revision.stable_ms is not None
         inherited = [hold.as_pause() for hold in revision.holds if hold.revision != revision.id]
-        draft = marks.draft_resume(self.state_view, revision.rollout, is_stable=is_stable, inherited=inherited)
-        return self._write_marks(revision, draft)
+        draft = decisions.draft_resume(self.state_view, revision.rollout, is_stable=is_stable, inherited=inherited)
+        return self._write_decisions(revision, draft)
 
     def retry(self) -> str:
         """Creates a new revision with the same content as the latest revision."""
@@ -252,7 +253,7 @@ class _PolicyAction:
                 f"{self._format_command('undo')}"
             )
 
-    def _write_marks(self, revision: Revision, draft: MarksDraft | None) -> str:
+    def _write_decisions(self, revision: Revision, draft: DecisionLogDraft | None) -> str:
         if draft is not None:
             self.write(*draft[0], draft[1])
         return revision.id

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints, get_inherited_freezes
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.marks import MAX_REASON_LENGTH
+from controller.fleet.revisions.decisions import MAX_REASON_LENGTH
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
 from federation.events.aspects import EXISTENCE, ROLLOUT_EXCEPTION

@@ -6,7 +6,7 @@ import hashlib
 from typing import Final, NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel
-from controller.fleet.revisions.marks import JOB_UID_PREFIX, Marks, RolloutId, read_marks
+from controller.fleet.revisions.decisions import JOB_UID_PREFIX, DecisionLog, RolloutId, read_decisions
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, exists, get_authority_table
@@ -28,7 +28,7 @@ class Job(NamedTuple):
     create_ms: int
     #: Includes a digest of the spec and the creation time, so that no other job with this name inherits an approval.
     rollout: RolloutId
-    marks: Marks
+    decisions: DecisionLog
     #: The air-gapped site that contains the domain, or an empty string.
     site: str
     #: When the job passed the waves of that site, or else of the connected domains. None if it has not.
@@ -44,7 +44,7 @@ class Job(NamedTuple):
     @property
     def revision(self) -> str:
         """An ID that changes with each retry."""
-        return f"{self.rollout.revision}-{self.marks.retries}"
+        return f"{self.rollout.revision}-{self.decisions.retries}"
 
     def has_expired(self, now_ms: int) -> bool:
         """Returns whether the job's deadline has passed according to either the local clock or the owning domain's
@@ -53,7 +53,7 @@ class Job(NamedTuple):
         The owning domain marks a job as stable at its deadline. A controller with a slower clock must treat the job as
         expired, not as cleared to run on all remaining nodes.
         """
-        return max(now_ms, self.marks.stable_ms or 0, self.passed_ms or 0) >= self.expire_ms
+        return max(now_ms, self.decisions.stable_ms or 0, self.passed_ms or 0) >= self.expire_ms
 
 
 def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
@@ -65,17 +65,17 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     spec, create_ms = (write.body(), EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds())
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
     rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
-    marks = read_marks(state_view, rollout, domain)
-    passed_ms, is_withheld = marks.stable_ms, False
+    decisions = read_decisions(state_view, rollout, domain)
+    passed_ms, is_withheld = decisions.stable_ms, False
     if site := find_site(get_authority_table(state_view), owner, domain):
         is_withheld = passed_ms is None and read_clearance_ms(state_view, rollout, owner) is None
         passed_ms = read_clearance_ms(state_view, rollout, site)
-    return Job(name, spec, write.principal, create_ms, rollout, marks, site, passed_ms, is_withheld)
+    return Job(name, spec, write.principal, create_ms, rollout, decisions, site, passed_ms, is_withheld)
 
 
 def why_unapproved(job: Job) -> str:
     """Returns why a job is waiting for approval, or an empty string if it is not."""
-    is_waiting = job.spec.strategy.needs_approval and job.marks.approval is None
+    is_waiting = job.spec.strategy.needs_approval and job.decisions.approval is None
     return "a user other than the author must approve the job" if is_waiting else ""
 
 

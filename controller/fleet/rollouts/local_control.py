@@ -1,13 +1,13 @@
-"""A subtree's decisions about an inherited rollout: pause, abort, resume and retry. `marks.py` stores them."""
+"""A subtree's decisions about an inherited rollout: pause, abort, resume and retry. `decisions.py` stores them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.fleet.revisions import marks
+from controller.fleet.revisions import decisions
+from controller.fleet.revisions.decisions import DecisionLog, DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.history import PolicyHistory, Revision, parse_generation, read_policy_history
 from controller.fleet.revisions.holds import is_manual
-from controller.fleet.revisions.marks import Marks, MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.controls import stop_locally
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.rollouts.runs import DomainRun
@@ -65,46 +65,48 @@ def draft_local_action(
             abort=request.action == ROLLOUT_ACTION_ABORT,
         )
     else:
-        stops = marks.read_local_marks(state_view, subject.rollout, run.domain).stops
+        stops = decisions.read_local_decisions(state_view, subject.rollout, run.domain).stops
         own_stops = [stop for stop in stops if stop.domain == run.domain]
         is_retry = request.action == ROLLOUT_ACTION_RETRY
         if is_retry or not own_stops:
-            _require_no_upstream_stop(run, subject.marks)
+            _require_no_upstream_stop(run, subject.decisions)
         if not (is_retry or own_stops):
             raise _wrong_state_error(run, f"it has no stop of {run.domain} to lift")
         # After a rollback, nodes attempt the revision again, so the same failures must stop it again.
         lifts_abort = not run.is_job and any(stop.abort for stop in own_stops)
-        key, record = marks.draft_local_resume(state_view, subject.rollout, run.domain, retry=is_retry or lifts_abort)
+        key, record = decisions.draft_local_resume(
+            state_view, subject.rollout, run.domain, retry=is_retry or lifts_abort
+        )
         write(*key, record)
     return "" if isinstance(subject, Job) else subject.id
 
 
-def draft_end_of_holds(state_view: StateView, run: DomainRun) -> MarksDraft | None:
+def draft_end_of_holds(state_view: StateView, run: DomainRun) -> DecisionLogDraft | None:
     """Drafts a record of the revisions that have ended the holds of a domain's local stops, or returns None.
 
     For example, a zone aborts 2.0, the owner undoes it, and later releases 2.0 again. Without this record, the abort
     would hold the second release as soon as the undo is pruned from the history.
     """
     rollout, generations_by_stop = RolloutId(run.owner, run.id, ""), {}
-    for stop in marks.read_local_marks(state_view, rollout, run.domain).stops:
+    for stop in decisions.read_local_decisions(state_view, rollout, run.domain).stops:
         if stop.domain != run.domain or stop.replaced_generation or not is_manual(stop):
             continue
         if generations := [
             revision.generation
             for revision in read_policy_history(state_view, run.owner, run.id, run.domain).revisions
             if revision.generation > parse_generation(stop.revision)
-            and not (revision.is_loser or stop in revision.marks.stops)
+            and not (revision.is_loser or stop in revision.decisions.stops)
         ]:
             generations_by_stop[stop.id] = min(generations)
     if not generations_by_stop:
         return None
-    return marks.draft_replaced_stops(state_view, rollout, run.domain, generations_by_stop)
+    return decisions.draft_replaced_stops(state_view, rollout, run.domain, generations_by_stop)
 
 
 def iter_local_stops(state_view: StateView, run: DomainRun) -> Iterator[tuple[RolloutStop, Revision | Job]]:
     """Yields the effective local stops in a run's subtree, each with the revision or job that it stops."""
     tree = get_authority_table(state_view)
-    kind = marks.JOB_UID_PREFIX if run.is_job else ""
+    kind = decisions.JOB_UID_PREFIX if run.is_job else ""
     subject = RolloutId(run.owner, run.id, kind).local_subject
     writers = committed_state(state_view).domains_of_subject.get(subject, ())
     for domain in sorted({run.domain, *writers} - {run.owner}):
@@ -120,7 +122,7 @@ def iter_local_stops(state_view: StateView, run: DomainRun) -> Iterator[tuple[Ro
             stop.id: (stop, source)
             for source in sources
             if source is not None
-            for stop in source.marks.local_stops
+            for stop in source.decisions.local_stops
             if stop.domain == domain
         }.values()
 
@@ -150,9 +152,9 @@ def _select_revision(run: DomainRun, history: PolicyHistory, request: ControlRol
     return target if is_pause and target and target.is_staged else revision
 
 
-def _require_no_upstream_stop(run: DomainRun, rollout_marks: Marks) -> None:
+def _require_no_upstream_stop(run: DomainRun, rollout_decisions: DecisionLog) -> None:
     """Raises `WrongState` if a stop is active that the run's domain cannot lift. The error reveals no other subtree."""
-    for stop in rollout_marks.stops:
+    for stop in rollout_decisions.stops:
         if not (stop.is_local and stop.domain == run.domain):
             domain = stop.domain if stop.is_local else run.owner
             raise _wrong_state_error(

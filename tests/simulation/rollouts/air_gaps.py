@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from controller.fleet.revisions.decisions import RolloutId, read_local_decisions
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.holds import is_manual
-from controller.fleet.revisions.marks import RolloutId, read_local_marks
 from federation.state.name_collisions import is_hidden_by_collision
 from souverix.v1 import authority_pb2, rollout_pb2
 from tests.simulation.bundles import Bundle, export_missing, import_bundle
@@ -159,7 +159,7 @@ class AirGaps:
         # A user's stop can hold later revisions. An automatic stop must not.
         for site in self._sites:
             rollout, state = RolloutId(*POLICY, ""), self._rollouts.replica(site).state
-            if any(map(is_manual, read_local_marks(state, rollout, site).stops)):
+            if any(map(is_manual, read_local_decisions(state, rollout, site).stops)):
                 self._users.resume_locally(site)
         self._rollouts.settle()
         self._release(LAST_VALUE)

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
+from controller.fleet.revisions.decisions import RolloutId, draft_local_resume, draft_resume, read_local_decisions
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import RolloutId, draft_local_resume, draft_resume, read_local_marks
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.local_control import draft_local_action
@@ -171,11 +171,11 @@ class Users:
             proposal = context.proposal
             jobs = (job.rollout for name in self.jobs if (job := read_job(proposal, name)))
             for rollout in (*(RolloutId(*policy, "") for policy in self._rollouts.edits), *jobs):
-                stops = read_local_marks(proposal, rollout, domain).stops
+                stops = read_local_decisions(proposal, rollout, domain).stops
                 if any(stop.domain == domain for stop in stops):
                     self._world.trace(f"{domain} resumes {rollout.name}")
-                    key, marks = draft_local_resume(proposal, rollout, domain)
-                    context.write(*key, marks)
+                    key, decisions = draft_local_resume(proposal, rollout, domain)
+                    context.write(*key, decisions)
 
         self._submit(domain, write)
 
@@ -342,8 +342,8 @@ class Users:
 
         def write(context: WriteContext) -> None:
             if job := read_job(context.proposal, name):
-                key, marks = draft_resume(context.proposal, job.rollout, retry=True)
-                context.write(*key, marks)
+                key, decisions = draft_resume(context.proposal, job.rollout, retry=True)
+                context.write(*key, decisions)
 
         self.retried_jobs.add(name)
         self._submit(name.split("/")[1], write)

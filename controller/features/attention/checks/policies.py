@@ -127,10 +127,10 @@ class PolicyTracker(Tracker):
 def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
     """Reports a policy whose current revision was aborted. A local abort says nothing about the policy as a whole."""
     current, stable = history.current, history.stable
-    if current is not None and current.is_aborted and not current.marks.local_stops:
+    if current is not None and current.is_aborted and not current.decisions.local_stops:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
-        since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
+        since_ms = min(stop.time.ToMilliseconds() for stop in current.decisions.stops if stop.abort)
         yield _build_policy_condition(POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status")
 
 

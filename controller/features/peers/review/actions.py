@@ -81,7 +81,7 @@ def _is_released(job: Job) -> bool:
 
 
 def _is_running(job: Job) -> bool:
-    return _is_released(job) and not (job.marks.is_paused or job.has_expired(wall_clock_ms()))
+    return _is_released(job) and not (job.decisions.is_paused or job.has_expired(wall_clock_ms()))
 
 
 def _describe(

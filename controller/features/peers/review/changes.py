@@ -8,8 +8,8 @@ from typing import Final
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.audit.changes import Change, changes_between, truncate_value
 from controller.fleet.audit.entries import TRUNCATED, UNAUDITED_ASPECTS, add_changes
+from controller.fleet.revisions.decisions import DecisionLog
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history, with_snapshot
-from controller.fleet.revisions.marks import Marks
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import recorded_verdict
@@ -152,7 +152,7 @@ class ResourceDiff:
             return
         old, new = before.target, after.target
         yield from _diff_text("rollout.revision", id_or_empty(old), id_or_empty(new))
-        yield from _diff_stops(old.marks if old else None, new.marks if new else None)
+        yield from _diff_stops(old.decisions if old else None, new.decisions if new else None)
         declared = set(declared_changes)
         for path, old_value, new_value in changes_between("", _get_content(old), _get_content(new)):
             if (f"policy{path}", old_value, new_value) not in declared:
@@ -162,13 +162,13 @@ class ResourceDiff:
         old, new = self._read_jobs()
         if new is None:
             return
-        yield from _diff_stops(old.marks if old else None, new.marks)
+        yield from _diff_stops(old.decisions if old else None, new.decisions)
         old_approver, new_approver = (
-            job.marks.approval.approver if job and job.marks.approval else "" for job in (old, new)
+            job.decisions.approval.approver if job and job.decisions.approval else "" for job in (old, new)
         )
         yield from _diff_text("rollout.approver", old_approver, new_approver)
-        old_retries = old.marks.retries if old else 0
-        yield from _diff_text("rollout.retries", str(old_retries), str(new.marks.retries))
+        old_retries = old.decisions.retries if old else 0
+        yield from _diff_text("rollout.retries", str(old_retries), str(new.decisions.retries))
         was_withheld = old is not None and old.is_withheld
         if new.is_withheld and not was_withheld:
             yield "rollout.state", "", "withheld"
@@ -225,10 +225,11 @@ def _get_content(revision: Revision | None) -> policy_pb2.PolicySpec | None:
     return with_snapshot(policy_pb2.PolicySpec(), revision.spec)
 
 
-def _diff_stops(old: Marks | None, new: Marks | None) -> Iterator[Change]:
+def _diff_stops(old: DecisionLog | None, new: DecisionLog | None) -> Iterator[Change]:
     """Yields whether a rollout becomes paused or aborted. The reasons are omitted: they can concern other domains."""
     old_text, new_text = (
-        "" if not (marks and marks.is_paused) else "aborted" if marks.has_abort else "paused" for marks in (old, new)
+        "" if not (decisions and decisions.is_paused) else "aborted" if decisions.has_abort else "paused"
+        for decisions in (old, new)
     )
     return _diff_text("rollout.stop", old_text, new_text)
 

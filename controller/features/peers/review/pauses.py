@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
-from controller.fleet.revisions.marks import RolloutId, Writer
 from controller.fleet.rollouts.controls import draft_user_stop, stop_locally
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.jobs import read_job
@@ -91,7 +91,7 @@ class ImportPauses:
 
     def _add_job(self, resource: Resource) -> None:
         job = read_job(self._after, resource.name, self._domain)
-        if job is None or job.has_expired(self._now_ms) or job.marks.is_paused:
+        if job is None or job.has_expired(self._now_ms) or job.decisions.is_paused:
             return
         record = DomainRun(self._domain, *resource).key_in(self._domain).read(self._before)
         has_completed = (

@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.fleet.revisions.decisions import RolloutId, draft_promotion
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import RolloutId, draft_promotion
 from controller.sync.bundle.required_content import find_required_content, find_rollback_payloads
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
@@ -96,7 +96,7 @@ async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Contr
     for by, reason in ((ADMIN, "other"), (ALICE, "first"), (ALICE, "second")):
         await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, by, reason=reason)
         await served.clock.advance(seconds=1)
-    stops = read_policy_history(served.replica.state, "zone", "r1").revisions[0].marks.stops
+    stops = read_policy_history(served.replica.state, "zone", "r1").revisions[0].decisions.stops
     assert {each.reason for each in stops} == {"other", "second"}
 
 

@@ -17,7 +17,7 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.configuration_drift import compute_configuration_hash
-from controller.fleet.revisions import marks
+from controller.fleet.revisions import decisions
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action
@@ -90,7 +90,7 @@ class Site:
     def promote(self, policy: str = "base", owner: str = ROOT) -> None:
         current = self.history(policy, owner).current
         assert current is not None
-        draft = marks.draft_promotion(self.root.state, current.rollout, self.root.now_ms)
+        draft = decisions.draft_promotion(self.root.state, current.rollout, self.root.now_ms)
         assert draft is not None
         key, body = draft
         self.submit(lambda p: p.write(*key, body, principal=USER))

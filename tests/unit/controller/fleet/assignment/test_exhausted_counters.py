@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from controller.fleet.assignment.record import LAST_GENERATION, is_job_step_retried
 from controller.fleet.assignment.stepping import StartResult
-from controller.fleet.revisions import marks
+from controller.fleet.revisions import decisions
 from federation.events.aspects import NODE_ASSIGNMENT
 from tests.unit.controller.fleet.assignment.assigned_node import V1, V2, Site, running, updating
 
 LAST_COUNT = 2**32 - 1
 
 
-def get_rollout(site: Site) -> marks.RolloutId:
+def get_rollout(site: Site) -> decisions.RolloutId:
     latest = site.history().latest
     assert latest is not None
     return latest.rollout
 
 
-def write_marks(site: Site, draft: marks.MarksDraft, *, exhausts: bool = False) -> None:
+def write_decisions(site: Site, draft: decisions.DecisionLogDraft, *, exhausts: bool = False) -> None:
     key, body = draft
     if exhausts:
         body.resumes = body.retries = LAST_COUNT
@@ -25,19 +25,19 @@ def write_marks(site: Site, draft: marks.MarksDraft, *, exhausts: bool = False) 
 
 
 def retry_locally(site: Site, *, exhausts: bool = False) -> None:
-    draft = marks.draft_local_resume(site.root.state, get_rollout(site), site.domain, retry=True)
-    write_marks(site, draft, exhausts=exhausts)
+    draft = decisions.draft_local_resume(site.root.state, get_rollout(site), site.domain, retry=True)
+    write_decisions(site, draft, exhausts=exhausts)
 
 
 def test_a_resume_wraps_the_counters() -> None:
     site = updating()
     state, rollout = site.root.state, get_rollout(site)
-    write_marks(site, marks.draft_resume(state, rollout), exhausts=True)
+    write_decisions(site, decisions.draft_resume(state, rollout), exhausts=True)
     site.control("PAUSE")
 
-    write_marks(site, marks.draft_resume(state, rollout, retry=True))
+    write_decisions(site, decisions.draft_resume(state, rollout, retry=True))
 
-    result = marks.read_marks(state, rollout)
+    result = decisions.read_decisions(state, rollout)
     assert (result.resumes, result.retries, len(result.stops)) == (0, 0, 0)
 
 

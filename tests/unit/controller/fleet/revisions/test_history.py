@@ -1,4 +1,4 @@
-"""Revisions keep one order at all controllers, and their marks merge without losing a decision."""
+"""Revisions keep one order at all controllers, and their decisions merge without losing a decision."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.revisions import marks
+from controller.fleet.revisions import decisions
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS, write_policy
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history, read_revision
-from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.rollouts.controls import draft_policy_action
 from federation.errors import NotFound, WrongState
 from federation.writes.lost_changes import write_deletion_conflicts
@@ -54,15 +54,15 @@ class Site:
         return revision
 
     def promote(self, revision: str) -> None:
-        self.mark(marks.draft_promotion, revision, self.controller.now_ms)
+        self.mark(decisions.draft_promotion, revision, self.controller.now_ms)
 
     def fail(self, revision: str, *, abort: bool, cause: str = "failure") -> bool:
         return self.mark(
-            marks.draft_stop, revision, self.domain, cause=cause, abort=abort, reason="", principal="c", now_ms=1
+            decisions.draft_stop, revision, self.domain, cause=cause, abort=abort, reason="", principal="c", now_ms=1
         )
 
     def mark(self, change: Any, revision: str, *arguments: Any, **options: Any) -> bool:
-        """Applies a function of `marks`, and returns whether it had something to write."""
+        """Applies a function of `decisions`, and returns whether it had something to write."""
         draft = change(self.controller.state, RolloutId(OWNER, "p", revision), *arguments, **options)
         if draft is not None:
             (domain, subject, aspect), body = draft
@@ -79,7 +79,7 @@ class Site:
         )
 
     def is_paused(self, revision: str) -> bool:
-        return marks.read_marks(self.controller.state, RolloutId(OWNER, "p", revision), self.domain).is_paused
+        return decisions.read_decisions(self.controller.state, RolloutId(OWNER, "p", revision), self.domain).is_paused
 
     def sync(self, other: Site) -> None:
         self.controller.receive_from(other.controller)
@@ -206,11 +206,11 @@ def test_a_resumed_failure_does_not_pause_again(owner: Site, zone: Site) -> None
     zone.fail(revision, abort=False)
     assert zone.is_paused(revision)
     owner.sync(zone)
-    assert owner.mark(marks.draft_adoption, revision, OWNER)
+    assert owner.mark(decisions.draft_adoption, revision, OWNER)
     assert owner.is_paused(revision)
     owner.control("RESUME")
     owner.sync(zone)
-    assert not owner.mark(marks.draft_adoption, revision, OWNER)
+    assert not owner.mark(decisions.draft_adoption, revision, OWNER)
     assert not zone.fail(revision, abort=False)
     assert not zone.is_paused(revision)
     assert zone.fail(revision, abort=False, cause="another failure")
@@ -223,10 +223,10 @@ def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: Site, zone: 
     forged = [{"id": n, "domain": OWNER, "principal": "user:admin", "reason": "x" * 5000} for n in range(3)]
     zone.controller.submit(lambda p: p.write(*key, key.aspect.message(stops=forged), principal="c"))
     owner.sync(zone)
-    owner.mark(marks.draft_adoption, revision, OWNER)
-    [stop] = owner.history.revisions[0].marks.stops
+    owner.mark(decisions.draft_adoption, revision, OWNER)
+    [stop] = owner.history.revisions[0].decisions.stops
     assert (stop.domain, stop.principal) == ("zone", "controller:zone-control")
-    assert len(stop.reason) == marks.MAX_REASON_LENGTH
+    assert len(stop.reason) == decisions.MAX_REASON_LENGTH
 
 
 def test_a_resume_never_lifts_an_abort(owner: Site, zone: Site) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from controller.fleet.revisions.decisions import draft_stop
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import draft_stop
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, NODE_SPEC, PLACEMENT

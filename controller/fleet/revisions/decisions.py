@@ -1,6 +1,6 @@
-"""Marks record the decisions about one rollout: approved, stable, paused, aborted or resumed.
+"""A decision log records the decisions about one rollout: approved, stable, paused, aborted or resumed.
 
-Marks only accumulate, so concurrent decisions never conflict. A *stop* is a pause or an abort. A resume lists the IDs
+Decisions only accumulate, so concurrent ones never conflict. A *stop* is a pause or an abort. A resume lists the IDs
 of the stops that it clears, so it cannot clear a pause that its author had not seen. A downstream domain records stops
 in its own event stream, even while it is disconnected. Its ancestors then *adopt* (copy) these stops, which propagates
 them to the other domains.
@@ -9,7 +9,7 @@ A *local stop* applies only to the subtree of the downstream domain that records
 local resume in the same domain lifts it. A domain keeps the local stops of all revisions of a policy in one record,
 because a local stop can outlast its revision.
 
-The functions that change marks return a `MarksDraft` for the caller to write.
+The functions that change decisions return a `DecisionLogDraft` for the caller to write.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from souverix.internal.v1.facts_pb2 import RolloutRun
+
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, optional_ms, timestamp
-from federation.events.aspects import ROLLOUT_MARKS
+from federation.events.aspects import ROLLOUT_DECISION_LOG
 from federation.events.identifiers import Aspect, Key
-from souverix.internal.v1.facts_pb2 import RolloutRun
-from souverix.internal.v1.revisions_pb2 import RolloutApproval, RolloutMarks, RolloutStop
+from souverix.internal.v1.revisions_pb2 import RolloutApproval, RolloutDecisionLog, RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: The maximum length of the reason in a downstream domain's stop.
@@ -41,7 +42,7 @@ JOB_UID_PREFIX: Final = "job"
 #: Drafts one event, given its domain, subject, aspect and body.
 Writer = Callable[[str, str, Aspect[Any], Any], object]
 
-MarksDraft = tuple[Key[RolloutMarks], RolloutMarks]
+DecisionLogDraft = tuple[Key[RolloutDecisionLog], RolloutDecisionLog]
 
 
 class RolloutId(NamedTuple):
@@ -74,14 +75,14 @@ class RolloutId(NamedTuple):
         """The subject under which downstream domains record their local decisions. All revisions share it."""
         return f"stops/{self.owner}.{self.name}.{JOB_UID_PREFIX if self.is_job else 'policy'}"
 
-    def key_in(self, domain: str) -> Key[RolloutMarks]:
-        """Returns the key under which a domain records its rollout marks (approvals, pauses and aborts)."""
+    def key_in(self, domain: str) -> Key[RolloutDecisionLog]:
+        """Returns the key under which a domain records its rollout decisions (approvals, pauses and aborts)."""
         subject = self.subject if domain == self.owner else self.stops_subject
-        return Key(domain, subject, ROLLOUT_MARKS)
+        return Key(domain, subject, ROLLOUT_DECISION_LOG)
 
 
-class Marks(NamedTuple):
-    """The marks of a rollout as one domain sees them. `RolloutMarks` describes the fields."""
+class DecisionLog(NamedTuple):
+    """The decisions of a rollout as one domain sees them. `RolloutDecisionLog` describes the fields."""
 
     approval: RolloutApproval | None
     stable_ms: int | None
@@ -109,33 +110,33 @@ class Marks(NamedTuple):
         """The active stops that apply only to a subtree."""
         return [stop for stop in self.stops if stop.is_local]
 
-    def with_stops(self, stops: Iterable[RolloutStop]) -> Marks:
+    def with_stops(self, stops: Iterable[RolloutStop]) -> DecisionLog:
         """Returns a copy in which `stops` are active too."""
         return self._replace(stops=_sort_stops((*self.stops, *stops)))
 
 
-def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> Marks:
-    """Returns a rollout's marks: its approval, promotion, pauses and aborts.
+def read_decisions(state_view: StateView, rollout: RolloutId, domain: str = "") -> DecisionLog:
+    """Returns a rollout's decisions: its approval, promotion, pauses and aborts.
 
     The result includes the pauses and aborts of every domain on the path from the owning domain down to `domain`,
     including their local stops.
     """
-    marks = _merge_marks(state_view, rollout.key_in(rollout.owner))
-    _add_stops(marks, _stops_in(state_view, rollout, _path_below(state_view, rollout.owner, domain)))
-    local_marks = read_local_marks(state_view, rollout, domain)
-    local_stops = (stop for stop in local_marks.stops if stop.revision == rollout.revision)
-    return Marks(
-        approval=marks.approval if marks.HasField("approval") else None,
-        stable_ms=optional_ms(marks, "stable_time"),
-        stops=_sort_stops((*marks.stops, *local_stops)),
-        resumed_stops=tuple(marks.resumed_stops),
-        resumes=marks.resumes + local_marks.resumes,
-        retries=marks.retries,
-        local_retries=local_marks.retries,
+    decisions = _merge_decisions(state_view, rollout.key_in(rollout.owner))
+    _add_stops(decisions, _stops_in(state_view, rollout, _path_below(state_view, rollout.owner, domain)))
+    local_decisions = read_local_decisions(state_view, rollout, domain)
+    local_stops = (stop for stop in local_decisions.stops if stop.revision == rollout.revision)
+    return DecisionLog(
+        approval=decisions.approval if decisions.HasField("approval") else None,
+        stable_ms=optional_ms(decisions, "stable_time"),
+        stops=_sort_stops((*decisions.stops, *local_stops)),
+        resumed_stops=tuple(decisions.resumed_stops),
+        resumes=decisions.resumes + local_decisions.resumes,
+        retries=decisions.retries,
+        local_retries=local_decisions.retries,
     )
 
 
-class LocalMarks(NamedTuple):
+class LocalDecisionLog(NamedTuple):
     """The local decisions about all rollouts of a policy or job that apply in one domain."""
 
     stops: list[RolloutStop]
@@ -143,7 +144,7 @@ class LocalMarks(NamedTuple):
     retries: int
 
 
-def read_local_marks(state_view: StateView, rollout: RolloutId, domain: str) -> LocalMarks:
+def read_local_decisions(state_view: StateView, rollout: RolloutId, domain: str) -> LocalDecisionLog:
     """Returns the local decisions of `domain` and its ancestors about any revision of a rollout's policy or job.
 
     Each stop's principal is the one that the recording domain claims.
@@ -151,11 +152,11 @@ def read_local_marks(state_view: StateView, rollout: RolloutId, domain: str) -> 
     stops: list[RolloutStop] = []
     resumes = retries = 0
     for ancestor in _path_below(state_view, rollout.owner, domain):
-        key = Key(ancestor, rollout.local_subject, ROLLOUT_MARKS)
+        key = Key(ancestor, rollout.local_subject, ROLLOUT_DECISION_LOG)
         if not state_view.siblings(key):
             continue
-        marks = _merge_marks(state_view, key)
-        resumes, retries = resumes + marks.resumes, retries + marks.retries
+        decisions = _merge_decisions(state_view, key)
+        resumes, retries = resumes + decisions.resumes, retries + decisions.retries
         stops += (
             RolloutStop(
                 id=stop.id,
@@ -169,10 +170,10 @@ def read_local_marks(state_view: StateView, rollout: RolloutId, domain: str) -> 
                 is_local=True,
                 replaced_generation=stop.replaced_generation,
             )
-            for stop in marks.stops[-MAX_LOCAL_STOPS:]
+            for stop in decisions.stops[-MAX_LOCAL_STOPS:]
         )
     # The counters are stored in 32-bit fields, and a faulty domain must not make them overflow.
-    return LocalMarks(stops, resumes % 2**32, retries % 2**32)
+    return LocalDecisionLog(stops, resumes % 2**32, retries % 2**32)
 
 
 def draft_stop(
@@ -185,7 +186,7 @@ def draft_stop(
     reason: str,
     principal: str,
     now_ms: int,
-) -> MarksDraft | None:
+) -> DecisionLogDraft | None:
     """Drafts a pause or an abort of a rollout.
 
     Args:
@@ -223,7 +224,7 @@ def draft_local_stop(
     principal: str,
     now_ms: int,
     run_record: RolloutRun,
-) -> MarksDraft | None:
+) -> DecisionLogDraft | None:
     """Drafts a pause or an abort for the subtree of `domain`, which must be a descendant of the rollout's owner.
 
     The revision need not have been replicated yet. The stop replaces the principal's earlier stop of the same kind and
@@ -233,9 +234,9 @@ def draft_local_stop(
     Returns:
         The draft, or None if the domain has already recorded this stop since the last local retry.
     """
-    key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
-    marks = _merge_marks(state_view, key)
-    retries = read_local_marks(state_view, rollout, domain).retries
+    key = Key(domain, rollout.local_subject, ROLLOUT_DECISION_LOG)
+    decisions = _merge_decisions(state_view, key)
+    retries = read_local_decisions(state_view, rollout, domain).retries
     # During a rollback, the record's remaining work is not evidence against the rollback target.
     is_unfinished = run_record.revision == rollout.revision and (
         run_record.has_changes or run_record.used or run_record.failures
@@ -254,48 +255,50 @@ def draft_local_stop(
         applied_revisions=applied_revisions,
         is_local=True,
     )
-    if stop.id in (*marks.resumed_stops, *(active.id for active in marks.stops)):
+    if stop.id in (*decisions.resumed_stops, *(active.id for active in decisions.stops)):
         return None
     other_stops = [
         other
-        for other in marks.stops
+        for other in decisions.stops
         if (other.principal, other.abort, other.revision) != (principal, abort, rollout.revision)
     ]
-    return key, RolloutMarks(
+    return key, RolloutDecisionLog(
         stops=[*other_stops, stop][-MAX_LOCAL_STOPS:],
-        resumed_stops=marks.resumed_stops,
-        resumes=marks.resumes,
-        retries=marks.retries,
+        resumed_stops=decisions.resumed_stops,
+        resumes=decisions.resumes,
+        retries=decisions.retries,
     )
 
 
-def draft_local_resume(state_view: StateView, rollout: RolloutId, domain: str, *, retry: bool = False) -> MarksDraft:
+def draft_local_resume(
+    state_view: StateView, rollout: RolloutId, domain: str, *, retry: bool = False
+) -> DecisionLogDraft:
     """Drafts a resume that lifts all local stops of `domain`, but not those of its ancestors or descendants.
 
     If `retry` is true, the nodes in the subtree on which the rollout has failed try again.
     """
-    key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
-    marks = _merge_marks(state_view, key)
-    resumed_ids = [*marks.resumed_stops, *(stop.id for stop in marks.stops)]
-    return key, RolloutMarks(
+    key = Key(domain, rollout.local_subject, ROLLOUT_DECISION_LOG)
+    decisions = _merge_decisions(state_view, key)
+    resumed_ids = [*decisions.resumed_stops, *(stop.id for stop in decisions.stops)]
+    return key, RolloutDecisionLog(
         resumed_stops=resumed_ids[-MAX_LOCAL_STOPS:],
-        resumes=(marks.resumes + 1) % 2**32,
-        retries=(marks.retries + retry) % 2**32,
+        resumes=(decisions.resumes + 1) % 2**32,
+        retries=(decisions.retries + retry) % 2**32,
     )
 
 
 def draft_replaced_stops(
     state_view: StateView, rollout: RolloutId, domain: str, generations_by_stop: Mapping[int, int]
-) -> MarksDraft:
+) -> DecisionLogDraft:
     """Drafts a write that sets `RolloutStop.replaced_generation` in some of the local stops of `domain`."""
-    key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
-    marks = _merge_marks(state_view, key)
-    for stop in marks.stops:
+    key = Key(domain, rollout.local_subject, ROLLOUT_DECISION_LOG)
+    decisions = _merge_decisions(state_view, key)
+    for stop in decisions.stops:
         stop.replaced_generation = generations_by_stop.get(stop.id, stop.replaced_generation)
-    return key, marks
+    return key, decisions
 
 
-def draft_adoption(state_view: StateView, rollout: RolloutId, domain: str) -> MarksDraft | None:
+def draft_adoption(state_view: StateView, rollout: RolloutId, domain: str) -> DecisionLogDraft | None:
     """Drafts a write that copies the pauses and aborts of subdomains into `domain`. Returns None if none are new."""
     return _with_stops(state_view, rollout, domain, _descendant_stops(state_view, rollout, domain))
 
@@ -307,43 +310,43 @@ def draft_resume(
     is_stable: bool = False,
     retry: bool = False,
     inherited: Iterable[RolloutStop] = (),
-) -> MarksDraft:
+) -> DecisionLogDraft:
     """Drafts a resume that clears every pause known to this controller.
 
     If `is_stable` is true, aborts are cleared too. If `retry` is true, a job runs again on the nodes where it failed.
     `inherited` contains the pauses that the rollout inherits from earlier revisions.
     """
-    key, marks = _owner_marks(state_view, rollout)
-    _add_stops(marks, (*inherited, *_descendant_stops(state_view, rollout, rollout.owner)))
-    for stop in [active for active in marks.stops if is_stable or not active.abort]:
-        marks.resumed_stops.append(stop.id)
-        marks.stops.remove(stop)
-    marks.resumes = (marks.resumes + 1) % 2**32
-    marks.retries = (marks.retries + retry) % 2**32
-    return key, marks
+    key, decisions = _owner_decisions(state_view, rollout)
+    _add_stops(decisions, (*inherited, *_descendant_stops(state_view, rollout, rollout.owner)))
+    for stop in [active for active in decisions.stops if is_stable or not active.abort]:
+        decisions.resumed_stops.append(stop.id)
+        decisions.stops.remove(stop)
+    decisions.resumes = (decisions.resumes + 1) % 2**32
+    decisions.retries = (decisions.retries + retry) % 2**32
+    return key, decisions
 
 
-def draft_promotion(state_view: StateView, rollout: RolloutId, now_ms: int) -> MarksDraft | None:
+def draft_promotion(state_view: StateView, rollout: RolloutId, now_ms: int) -> DecisionLogDraft | None:
     """Drafts a write that marks a rollout as stable. Returns None if the rollout is already stable."""
-    key, marks = _owner_marks(state_view, rollout)
-    if marks.HasField("stable_time"):
+    key, decisions = _owner_decisions(state_view, rollout)
+    if decisions.HasField("stable_time"):
         return None
-    marks.stable_time.FromMilliseconds(now_ms)
-    return key, marks
+    decisions.stable_time.FromMilliseconds(now_ms)
+    return key, decisions
 
 
 def draft_approval(
     state_view: StateView, rollout: RolloutId, approver: str, strategy: RolloutStrategy, now_ms: int
-) -> MarksDraft:
+) -> DecisionLogDraft:
     """Drafts an approval that covers the rollout and `strategy`."""
-    key, marks = _owner_marks(state_view, rollout)
+    key, decisions = _owner_decisions(state_view, rollout)
     approval = RolloutApproval(
         approver=approver,
-        approve_time=timestamp(max(now_ms, marks.approval.approve_time.ToMilliseconds() + 1)),
+        approve_time=timestamp(max(now_ms, decisions.approval.approve_time.ToMilliseconds() + 1)),
         strategy=strategy,
     )
-    marks.approval.CopyFrom(approval)
-    return key, marks
+    decisions.approval.CopyFrom(approval)
+    return key, decisions
 
 
 def _derive_stop_id(domain: str, cause: str, abort: bool) -> int:
@@ -361,23 +364,23 @@ def _path_below(state_view: StateView, owner: str, domain: str) -> Sequence[str]
     return path[path.index(owner) + 1 :] if owner in path else ()
 
 
-def _owner_marks(state_view: StateView, rollout: RolloutId) -> MarksDraft:
+def _owner_decisions(state_view: StateView, rollout: RolloutId) -> DecisionLogDraft:
     key = rollout.key_in(rollout.owner)
-    return key, _merge_marks(state_view, key)
+    return key, _merge_decisions(state_view, key)
 
 
-def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
+def _merge_decisions(state_view: StateView, key: Key[RolloutDecisionLog]) -> RolloutDecisionLog:
     """Combines the concurrent values of a key into a new message."""
     values = [
         write.body() for write in sorted(state_view.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot))
     ]
     if len(values) < 2:
-        return values[0] if values else RolloutMarks()
+        return values[0] if values else RolloutDecisionLog()
 
     def collect_field(field: Any) -> list[Any]:
         return [getattr(value, field) for value in values if value.HasField(field)]
 
-    merged_marks = RolloutMarks(
+    merged_decisions = RolloutDecisionLog(
         approval=max(
             collect_field("approval"), key=lambda approval: approval.approve_time.ToMilliseconds(), default=None
         ),
@@ -388,27 +391,30 @@ def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
         resumes=max(value.resumes for value in values),
         retries=max(value.retries for value in values),
     )
-    _add_stops(merged_marks, (stop for value in values for stop in value.stops))
-    return merged_marks
+    _add_stops(merged_decisions, (stop for value in values for stop in value.stops))
+    return merged_decisions
 
 
-def _add_stops(marks: RolloutMarks, stops: Iterable[RolloutStop]) -> None:
-    """Adds pauses and aborts to `marks`, skipping duplicates and entries that a resume has cleared."""
-    known_ids = {*marks.resumed_stops, *(stop.id for stop in marks.stops)}
-    marks.stops.extend({stop.id: stop for stop in stops if stop.id not in known_ids}.values())
+def _add_stops(decisions: RolloutDecisionLog, stops: Iterable[RolloutStop]) -> None:
+    """Adds pauses and aborts to `decisions`, skipping duplicates and entries that a resume has cleared."""
+    known_ids = {*decisions.resumed_stops, *(stop.id for stop in decisions.stops)}
+    decisions.stops.extend({stop.id: stop for stop in stops if stop.id not in known_ids}.values())
 
 
 def _with_stops(
     state_view: StateView, rollout: RolloutId, domain: str, stops: Iterable[RolloutStop]
-) -> MarksDraft | None:
+) -> DecisionLogDraft | None:
     """Drafts a write that adds pauses and aborts to a domain's record. Returns None if there is nothing to add.
 
     Entries that a resume has cleared are removed. To keep the record small in a large fleet, a subdomain's entry is
     skipped if an equally strict entry is already active.
     """
     key = rollout.key_in(domain)
-    marks, resumed_ids = (_merge_marks(state_view, key), set(_owner_marks(state_view, rollout)[1].resumed_stops))
-    active_stops = [existing_stop for existing_stop in marks.stops if existing_stop.id not in resumed_ids]
+    decisions, resumed_ids = (
+        _merge_decisions(state_view, key),
+        set(_owner_decisions(state_view, rollout)[1].resumed_stops),
+    )
+    active_stops = [existing_stop for existing_stop in decisions.stops if existing_stop.id not in resumed_ids]
     previous_count = len(active_stops)
     for stop in stops:
         is_adopted = stop.domain != domain
@@ -420,10 +426,10 @@ def _with_stops(
             active_stops.append(stop)
     if len(active_stops) == previous_count:
         return None
-    new_marks = RolloutMarks(stops=active_stops)
-    marks.ClearField("stops")
-    marks.MergeFrom(new_marks)
-    return key, marks
+    new_decisions = RolloutDecisionLog(stops=active_stops)
+    decisions.ClearField("stops")
+    decisions.MergeFrom(new_decisions)
+    return key, decisions
 
 
 def _descendant_stops(state_view: StateView, rollout: RolloutId, domain: str) -> list[RolloutStop]:
