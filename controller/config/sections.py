@@ -264,9 +264,9 @@ class DownstreamSection(DownstreamRules):
 
 @dataclass(frozen=True, slots=True)
 class AgentsSection:
-    """Admission, heartbeats and rate limits for node agents."""
+    """The connect queue, heartbeats and rate limits for node agents."""
 
-    #: Admission policy for machines that have not been registered in advance. With "open", any join token admits a
+    #: Join policy for machines that have not been registered in advance. With "open", any join token admits a
     #: machine immediately, and an unknown node with a manually issued certificate is registered, without attributes,
     #: when it connects. With "known", a machine whose token is not tied to a node waits for approval, and unknown nodes
     #: cannot connect.

@@ -21,9 +21,9 @@ from controller.fleet.held_reports import find_latest_report
 from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
 from controller.fleet.revocation.nodes import get_node_certificate_issuer, is_issuer_revoked, is_node_revoked
 from controller.fleet.state_view import Bodies, StateView, get_effective_ms
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware, has_serial_vanished
 from controller.fleet.supply.installed import InstalledComponent, list_installed_components, verify_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import (
@@ -183,7 +183,7 @@ class ConcernEvaluator:
     def __init__(self, state_view: StateView, now_ms: int) -> None:
         self._state_view, self._now_ms = state_view, now_ms
         self._verify_component = functools.cache(
-            functools.partial(verify_component, AdmissionPolicy(state_view, now_ms))
+            functools.partial(verify_component, SupplyPolicyEvaluator(state_view, now_ms))
         )
         self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, state_view))
 

@@ -28,7 +28,7 @@ from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.state_view import find_node_placement
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.nodelink.attestation_results import RejectionAuditQueue, draft_decision, draft_rejections
 from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.link import Link
@@ -297,7 +297,7 @@ class AttestationScheduler:
         state, now_ms = self._replica.state, self._replica.steady_clock.now_ms()
         controller = self._replica.config.controller.id
         released_programs = self._released_programs = self._released_programs or ReleasedPrograms(
-            AdmissionPolicy(state, now_ms)
+            SupplyPolicyEvaluator(state, now_ms)
         )
         decisions = [
             (submission, decide_attestation(state, submission, now_ms, controller, released_programs))

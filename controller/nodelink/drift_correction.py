@@ -29,7 +29,6 @@ from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
 from federation.events.aspects import (
     ACTUAL_STATE,
-    ADMISSION,
     ARTIFACT,
     ARTIFACT_VERDICT,
     AUTHORITY,
@@ -44,6 +43,7 @@ from federation.events.aspects import (
     RELEASE_CLAIM,
     ROLLOUT_EXCEPTION,
     SUPPLY_POLICY,
+    TIMESTAMP_CAP,
     WRAPPED_SECRET_KEY,
 )
 from federation.state.applied import AppliedCommit
@@ -61,7 +61,7 @@ _NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT
 
 #: Aspects that affect all nodes in a domain and its subdomains.
 _DOMAIN_ASPECTS = (
-    *REVISION_ASPECTS, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION, AUTHORITY, RELEASE_CLAIM,
+    *REVISION_ASPECTS, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, TIMESTAMP_CAP, AUTHORITY, RELEASE_CLAIM,
     WRAPPED_SECRET_KEY, ROLLOUT_EXCEPTION,
 )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""State that all agent sessions of one replica share: links, admission, replay slots and staged backlogs."""
+"""State that all agent sessions of one replica share: links, the connect queue, replay slots and staged backlogs."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import LinkTiming
 from controller.fleet.state_view import find_node_placement
-from controller.nodelink.admission import AdmissionQueue
 from controller.nodelink.attestation import AttestationScheduler
 from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.command_dispatch import Dispatcher
+from controller.nodelink.connect_queue import ConnectQueue
 from controller.nodelink.connectivity import ConnectivityRecorder
 from controller.nodelink.drift_correction import DriftCorrector
 from controller.nodelink.duplicate_agents import DuplicateAgents
@@ -76,7 +76,7 @@ class LinkManager:
             replica.state,
             lambda: is_autonomy_restricted(replica, OPERATE),
         )
-        self.admission = AdmissionQueue(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
+        self.connect_queue = ConnectQueue(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
         #: Limits concurrent replays of large backlogs. Slots are granted in FIFO order.
         self.replay_slots = asyncio.Semaphore(agents.max_replays)
         self.suspended_replays = SuspendedReplays()

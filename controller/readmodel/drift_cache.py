@@ -27,9 +27,9 @@ from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.state_view import Bodies
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import describe_file_drift, get_node_labels
 from controller.fleet.supply.installed import to_installed_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.component_views import ComponentVersions
@@ -293,7 +293,7 @@ class DomainInputsCache:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
                 # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
-            if owner := AdmissionPolicy(self._state, self.now_ms).find_enforcing_domain(domain):
+            if owner := SupplyPolicyEvaluator(self._state, self.now_ms).find_enforcing_domain(domain):
                 parts.append(f"enforced by {owner}".encode())
             levels = get_inherited_constraints(self._state, domain)
             if any(level.blocker for level in levels):

@@ -49,7 +49,6 @@ from controller.readmodel.trust_scores import invalidate_trust_after_commit
 from controller.scheduling.time_slices import BacklogSlicer, RpcPriority, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
-    ADMISSION,
     AUTHORITY,
     DOMAIN_SPEC,
     EXISTENCE,
@@ -59,6 +58,7 @@ from federation.events.aspects import (
     RETIREMENT,
     STREAM_SEALED,
     SUPPLY_POLICY,
+    TIMESTAMP_CAP,
 )
 from federation.events.codec import aspect_by_name
 from federation.events.identifiers import Aspect, Key
@@ -618,7 +618,7 @@ class LiveColumns:
             if subject.startswith(_POLICY_COLLECTIONS) or key.aspect in _POLICY_INPUTS:
                 self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
-            elif key.aspect in (ADMISSION, AUTHORITY, STREAM_SEALED):
+            elif key.aspect in (TIMESTAMP_CAP, AUTHORITY, STREAM_SEALED):
                 self.domain_inputs.invalidate()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:

@@ -15,7 +15,7 @@ from controller.fleet.attention.signals import RejectedGrant, UnknownToParent
 from controller.replica.replica import Replica
 from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
-from federation.sync.grants import Grant, GrantRejected, admission_blocker, lost_incarnation, verify_grant
+from federation.sync.grants import Grant, GrantRejected, find_grant_blocker, lost_incarnation, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
 from souverix.trust.durable_files import write_durably
 from souverix.v1.authority_pb2 import AuthorityRecord
@@ -85,13 +85,13 @@ class PendingGrants:
     def pending(self) -> dict[str, Grant]:
         """Returns the grants that an administrator can currently admit, keyed by controller ID."""
         state = self._replica.state
-        return {name: grant for name, grant in self._grants.items() if not admission_blocker(state, grant)}
+        return {name: grant for name, grant in self._grants.items() if not find_grant_blocker(state, grant)}
 
     def verify(self, signed_grant: SignedGrant) -> Grant:
         """Verifies an untrusted grant and returns it. Raises `GrantRejected` if it is invalid or inadmissible."""
         state = self._replica.state
         grant = verify_grant(state, self._replica.config.controller.domain, signed_grant)
-        if reason := admission_blocker(state, grant):
+        if reason := find_grant_blocker(state, grant):
             raise GrantRejected(reason)
         return grant
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from federation.events.aspects import (
-    ADMISSION,
     AUTHORITY,
     CERTIFICATE_AUTHORITY,
     DECLARED,
@@ -23,6 +22,7 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     RUN_DECISION,
     STREAM_SEALED,
+    TIMESTAMP_CAP,
 )
 from federation.events.chain import seal_message
 from federation.events.codec import Write
@@ -188,7 +188,7 @@ def check_event(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyR
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
         reason = check_granting_write(stream, write, keys, table)
-    elif write.aspect == ADMISSION:
+    elif write.aspect == TIMESTAMP_CAP:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_RETIREMENT:
         reason = _check_key_retirement(stream, write.body(), seal, keys)
@@ -299,7 +299,7 @@ def _check_root_succession(
     return rejection.value if rejection is not None else ""
 
 
-def _check_timestamp_cap(stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable) -> str:
+def _check_timestamp_cap(stream: StreamId, record: facts_pb2.TimestampCap, keys: KeyRing, table: AuthorityTable) -> str:
     """Checks a timestamp cap. Returns a rejection reason, or an empty string if it is valid.
 
     Only the origin and its upstream controllers may cap the origin's timestamps. Otherwise, any controller could use

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 
-from federation.events.aspects import ADMISSION, AUTHORITY, DECLARED, GENESIS
+from federation.events.aspects import AUTHORITY, DECLARED, GENESIS, TIMESTAMP_CAP
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane, StreamId
 from federation.events.merge import Siblings
@@ -39,7 +39,7 @@ from souverix.internal.v1 import event_pb2
 MERGED_LANES: Final = (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY)
 
 #: The control records that `FederationState.rank` depends on.
-RANKING_ASPECTS: Final = frozenset[Aspect]({GENESIS, AUTHORITY, ADMISSION})
+RANKING_ASPECTS: Final = frozenset[Aspect]({GENESIS, AUTHORITY, TIMESTAMP_CAP})
 
 #: The field number in `Event.body` of each aspect that this release understands.
 ASPECT_NUMBERS: Final[Mapping[Aspect, int]] = {

@@ -13,7 +13,6 @@ from copy import deepcopy
 
 from federation.errors import CorruptLog
 from federation.events.aspects import (
-    ADMISSION,
     AUDIT,
     AUTHORITY,
     CONFIRMATION,
@@ -28,6 +27,7 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     RUN_DECISION,
     STREAM_SEALED,
+    TIMESTAMP_CAP,
 )
 from federation.events.chain import Verifier, chain_start, is_collapsed, matches_seal
 from federation.events.codec import EventDecoder, Write, stream_from_message
@@ -561,7 +561,7 @@ class FederationState:
         Blocked streams are rechecked only after the current run, because the record's own stream may be among them.
         """
         aspect = write.aspect
-        if aspect == ADMISSION:
+        if aspect == TIMESTAMP_CAP:
             capped_stream = self.timestamp_caps.put(stream.domain, write.body())
             self._recheck_winners(capped_stream, applied_commit)
             return

@@ -155,7 +155,7 @@ class CheckpointRecorder:
         self._authority_changed = self._evidence_changed = False
         timestamp_caps = _encode_timestamp_caps(state)
         if timestamp_caps != self._timestamp_caps:
-            self._timestamp_caps = delta.put["admissions"] = timestamp_caps
+            self._timestamp_caps = delta.put["timestamp_caps"] = timestamp_caps
         self._put_control_offsets(delta)
         self._put_conflicts(delta)
         if state.confirmations.change_count != self._confirmations_version:
@@ -473,10 +473,10 @@ def _encode_confirmations(confirmations: Confirmations) -> bytes:
 
 def _encode_timestamp_caps(state: FederationState) -> bytes:
     ranges, uncapped = state.timestamp_caps.ranges, state.timestamp_caps.uncapped
-    stored = snapshot_pb2.AllAdmissions()
+    stored = snapshot_pb2.AllTimestampCaps()
     for stream in dict.fromkeys([*ranges, *uncapped]):
         part = stored.streams.add(stream=stream_to_message(stream))
-        part.unadmitted.extend(uncapped.get(stream, ()))
+        part.uncapped.extend(uncapped.get(stream, ()))
         for first, last, timestamp in ranges.get(stream, ()):
             part.ranges.add(first_sequence=first, last_sequence=last, received_stamp=timestamp)
     return stored.SerializeToString()

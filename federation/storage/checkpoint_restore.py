@@ -169,15 +169,15 @@ class _Restorer:
 
     def _restore_timestamp_caps(self) -> None:
         timestamp_caps = self._state.timestamp_caps
-        for all_caps in self._read_parts("admissions", snapshot_pb2.AllAdmissions):
+        for all_caps in self._read_parts("timestamp_caps", snapshot_pb2.AllTimestampCaps):
             for part in all_caps.streams:
                 stream = stream_from_message(part.stream)
                 if part.ranges:
                     timestamp_caps.ranges[stream] = [
                         (cap.first_sequence, cap.last_sequence, cap.received_stamp) for cap in part.ranges
                     ]
-                if part.unadmitted:
-                    timestamp_caps.uncapped[stream] = list(part.unadmitted)
+                if part.uncapped:
+                    timestamp_caps.uncapped[stream] = list(part.uncapped)
 
     def _restore_conflicts(self) -> None:
         conflicts, decoder = self._state.conflicts, self._state.decoder

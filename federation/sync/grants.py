@@ -108,7 +108,7 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
     return Grant(keys[-1], tuple(signed_grant.runs), revoked_incarnation)
 
 
-def admission_blocker(state: FederationState, grant: Grant) -> str:
+def find_grant_blocker(state: FederationState, grant: Grant) -> str:
     """Returns why a verified grant cannot be admitted now, or an empty string if it can."""
     domain, controller = grant.domain, grant.controller
     if domain in state.authority.retired:
@@ -133,7 +133,7 @@ def lost_incarnation(state: FederationState, grant: Grant) -> str:
 
 def admit(proposal: Proposal, grant: Grant) -> None:
     """Readmits a child by appending the events of its verified grant. Raises `GrantRejected` on failure."""
-    if reason := admission_blocker(proposal.state, grant):
+    if reason := find_grant_blocker(proposal.state, grant):
         raise GrantRejected(f"{grant.controller} cannot be admitted: {reason}")
     for run in grant.runs:
         if proposal.receive(grant.controller, run) not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE):

@@ -112,7 +112,7 @@ def _iter_writers(state: FederationState, record: facts_pb2.DroppedEvents) -> It
 
 def find_pending_timestamp_caps(
     state: FederationState, own_domain: str, latest_ms: int | None = None
-) -> list[tuple[Key, facts_pb2.Admission]]:
+) -> list[tuple[Key, facts_pb2.TimestampCap]]:
     """Returns the timestamp caps that the controller of `own_domain` still has to write.
 
     They cover events that arrived before their writer was known, and local events that are ahead of every clock.
@@ -121,7 +121,7 @@ def find_pending_timestamp_caps(
     """
     table, keys = state.authority, state.keys
 
-    def is_due(stream: StreamId, record: facts_pb2.Admission) -> bool:
+    def is_due(stream: StreamId, record: facts_pb2.TimestampCap) -> bool:
         writer = stream.origin.controller
         if writer != state.controller:
             return can_cap_stream(table, own_domain, keys.find_domain(writer), stream)

@@ -29,7 +29,7 @@ VALUES: dict[str, Callable[[Any], str]] = {
         + (f" next={body.next_master}" if body.next_master else "")
     ),
     "key_grant": lambda body: f"key granted from incarnation {body.first_incarnation or 1} on",
-    "admission": lambda body: "timestamps capped",
+    "timestamp_cap": lambda body: "timestamps capped",
     "confirmation": lambda body: f"confirmed up to event {body.sequence}",
     "conflict": lambda body: f"conflict of {len(body.siblings)} values recorded",
 }

@@ -199,7 +199,7 @@ def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
     return tick
 
 
-def _ignore_admissions(original: Callable[..., Any]) -> Callable[..., Any]:
+def _ignore_timestamp_caps(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda timestamp_caps, domain, lane, write: write.stamp
 
 
@@ -307,7 +307,7 @@ PLANTED: dict[str, PlantedBug] = {
     "master-always-wins": PlantedBug("I6", state_module, "write_weight", _ignore_marks),
     "strategy-turns-winners": PlantedBug("I6", FederationState, "rank", _rank_by_present_strategy),
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
-    "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
+    "timestamp-caps-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_timestamp_caps),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "handle_clock_regression", _always(None)),
     "apply-twice": PlantedBug("I9", RunApplier, "_apply_run", _apply_last_twice),

@@ -17,7 +17,7 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.held_reports import find_latest_report
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
 from controller.fleet.state_view import get_effective_ms, get_field_or_effective_ms
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import LocatedNode
@@ -55,7 +55,7 @@ class CheckedNode:
         context: CheckContext,
         history: HistoryReader,
         analyzer: DriftAnalyzer,
-        supply_policy: AdmissionPolicy,
+        supply_policy: SupplyPolicyEvaluator,
         located_node: LocatedNode,
     ) -> None:
         self.facts, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms

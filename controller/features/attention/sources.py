@@ -17,7 +17,7 @@ from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.node_flags import list_flagged
 from controller.fleet.revisions.sites import has_manual_link
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from federation.events.identifiers import Lane
@@ -65,7 +65,7 @@ class SourceEvaluator:
         )
         self._node_context = context._replace(state_view=state_view)
         self._analyzer = DriftAnalyzer(state_view, now_ms)
-        self._supply_policy = AdmissionPolicy(state_view, now_ms)
+        self._supply_policy = SupplyPolicyEvaluator(state_view, now_ms)
 
     @property
     def context(self) -> CheckContext:

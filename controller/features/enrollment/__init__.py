@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from controller.features.backup.builder import BackupSources
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods, LazyEnrollmentIndex
-from controller.features.enrollment.children import ChildAdmission
+from controller.features.enrollment.children import ChildJoinHandler
 from controller.features.enrollment.issued_users import IssuedUserAudit
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
 from controller.features.enrollment.renewal import CertificateRenewals, RenewalService, UserRenewal
-from controller.features.enrollment.replicas import ReplicaAdmission
+from controller.features.enrollment.replicas import ReplicaJoinHandler
 from controller.features.enrollment.tpms import TpmEnrollments
-from controller.features.enrollment.users import UserAdmission
+from controller.features.enrollment.users import UserJoinHandler
 from controller.rpc.host import Host
 from souverix.agent.v1 import renewal_pb2
 from souverix.v1 import enrollment_pb2
@@ -27,14 +27,14 @@ def install(host: Host) -> None:
         renewals = CertificateRenewals(replica, issuer, authenticator)
         host.run_on_leader(IssuedUserAudit(replica))
         if host.config.listen.enrollment_address:
-            child_admission = ChildAdmission(replica, issuer, authenticator, host.links)
-            users = UserAdmission(replica, issuer, authenticator)
+            children = ChildJoinHandler(replica, issuer, authenticator, host.links)
+            users = UserJoinHandler(replica, issuer, authenticator)
             host.run_on_leader(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
-            replicas = ReplicaAdmission(sources, issuer, authenticator)
+            replicas = ReplicaJoinHandler(sources, issuer, authenticator)
             tpms = TpmEnrollments(replica, issuer, authenticator, enrollment_index.get, host.node_links.links)
             join = JoinService(
-                replica, issuer, authenticator, renewals, enrollment_index.get, child_admission, users, replicas, tpms
+                replica, issuer, authenticator, renewals, enrollment_index.get, children, users, replicas, tpms
             )
             listener = EnrollmentListener(replica, authenticator.credentials, join)
             host.run_always(listener)

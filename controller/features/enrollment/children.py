@@ -44,7 +44,7 @@ from souverix.v1 import audit_pb2, enrollment_pb2, signing_key_pb2
 _KIND = enrollment_pb2.ENROLLMENT_KIND_CONTROLLER
 
 
-class ChildAdmission:
+class ChildJoinHandler:
     """Handles join requests from child controllers."""
 
     def __init__(self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator, links: Links) -> None:

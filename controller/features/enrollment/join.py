@@ -1,6 +1,6 @@
 """JoinService: the RPCs on the enrollment listener, for clients that do not have a valid certificate.
 
-The admission rules are in `controller/fleet/enrollment`, and certificates are issued by `controller/pki/issuing.py`.
+The join rules are in `controller/fleet/enrollment`, and certificates are issued by `controller/pki/issuing.py`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
-from controller.features.enrollment.children import ChildAdmission
+from controller.features.enrollment.children import ChildJoinHandler
 from controller.features.enrollment.preconditions import check_can_create_nodes
 from controller.features.enrollment.renewal import CertificateRenewals, parse_csr_key
-from controller.features.enrollment.replicas import ReplicaAdmission
+from controller.features.enrollment.replicas import ReplicaJoinHandler
 from controller.features.enrollment.token_validity import check_token_not_invalidated
 from controller.features.enrollment.tpms import TpmEnrollments
-from controller.features.enrollment.users import UserAdmission
+from controller.features.enrollment.users import UserJoinHandler
 from controller.features.enrollment.wiping import WipeHandler
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import enrollments, tokens
@@ -80,13 +80,13 @@ class JoinService(ServicePart):
         authenticator: CertificateAuthenticator,
         renewals: CertificateRenewals,
         get_enrollment_index: Callable[[], EnrollmentIndex],
-        child_admission: ChildAdmission,
-        users: UserAdmission,
-        replicas: ReplicaAdmission,
+        children: ChildJoinHandler,
+        users: UserJoinHandler,
+        replicas: ReplicaJoinHandler,
         tpms: TpmEnrollments,
     ) -> None:
         super().__init__(replica)
-        self._children = child_admission
+        self._children = children
         self._tpms = tpms
         self._users = users
         self._replicas = replicas

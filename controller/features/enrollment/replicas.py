@@ -88,7 +88,7 @@ class _JoinSlot:
         self.deadline_s = math.inf
 
 
-class ReplicaAdmission:
+class ReplicaJoinHandler:
     """Handles join requests from new replicas."""
 
     def __init__(self, sources: BackupSources, issuer: Issuer, authenticator: CertificateAuthenticator) -> None:

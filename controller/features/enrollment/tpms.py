@@ -1,4 +1,4 @@
-"""Performs TPM-based node enrollment. The admission rules are in `controller/fleet/enrollment/tpm_admission.py`."""
+"""Performs TPM-based node enrollment. The join rules are in `controller/fleet/enrollment/tpm_join.py`."""
 
 from __future__ import annotations
 
@@ -27,12 +27,7 @@ from controller.fleet.enrollment.enrollments import EnrollmentIndex, Record, sel
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.hardware import find_listing, verify_manufacturer
 from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
-from controller.fleet.enrollment.tpm_admission import (
-    TpmAdmission,
-    TpmAdmissionContext,
-    TpmAdmissionDecision,
-    TpmApplicant,
-)
+from controller.fleet.enrollment.tpm_join import TpmApplicant, TpmJoinContext, TpmJoinDecision, TpmJoinEvaluator
 from controller.fleet.state_view import StateView, exists, find_node_placement, get_resource_name
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
@@ -115,7 +110,7 @@ class TpmEnrollments(ServicePart):
     def _verify_applicant(
         self, claim: ParsedTpmClaim, request: join_pb2.EnrollByTpmRequest, source: str
     ) -> TpmApplicant:
-        """Verifies the TPM proof, and collects the evidence needed for the admission decision."""
+        """Verifies the TPM proof, and collects the evidence needed for the join decision."""
         try:
             self._nonces.check(request.nonce, wall_clock_ms())
         except EnrollmentRejected as error:
@@ -180,21 +175,21 @@ class TpmEnrollments(ServicePart):
             )
         )
 
-    def _decide(self, state_view: StateView, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
-        """Returns the admission decision for a TPM enrollment.
+    def _decide(self, state_view: StateView, applicant: TpmApplicant, now_ms: int) -> TpmJoinDecision:
+        """Returns the join decision for a TPM enrollment.
 
         Raises `QueueFull` if the approval queue is full, or `ServiceError` if this controller cannot enroll nodes yet.
         """
         check_authority_known(self._replica)
         is_node_listed = partial(self._enrollment_index().is_listed, self._own_domain)
-        context = TpmAdmissionContext(
+        context = TpmJoinContext(
             self._own_domain,
             self._replica.revocations,
             self._is_open_enrollment,
             is_node_listed,
             self._is_other_agent_active,
         )
-        decision = TpmAdmission(state_view, context, applicant, now_ms).decide()
+        decision = TpmJoinEvaluator(state_view, context, applicant, now_ms).decide()
         record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
             previous_record, queue = (self._read_stored_record(state_view, record), select_queue(record))
@@ -303,7 +298,7 @@ class TpmEnrollments(ServicePart):
 
 
 def _write_tpm_binding(
-    context: WriteContext, decision: TpmAdmissionDecision, binding: tpm_pb2.TpmBinding, applicant: TpmApplicant
+    context: WriteContext, decision: TpmJoinDecision, binding: tpm_pb2.TpmBinding, applicant: TpmApplicant
 ) -> None:
     """Binds the TPM keys to a node. Creates the node if needed, or unpins its agent key if the disk has changed."""
     proposal, domain, subject = (context.proposal, decision.domain, f"nodes/{decision.record.tpm.node}")

@@ -29,7 +29,7 @@ from souverix.v1 import access_pb2, audit_pb2, enrollment_pb2, options_pb2
 _FIRST_BINDING = "bindings/first-administrator"
 
 
-class UserAdmission:
+class UserJoinHandler:
     """Handles join requests from users."""
 
     def __init__(self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator) -> None:

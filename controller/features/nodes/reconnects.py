@@ -41,7 +41,7 @@ class Reconnects(ServicePart):
             and (not request.domain or is_within(replay.domain, request.domain))
             and not (request.running_only and replay.ended_s is not None)
         }
-        deferred_count = self._link_manager.admission.waiting
+        deferred_count = self._link_manager.connect_queue.waiting
         return paginate(
             request, sorted(replays), lambda node: _to_reconnect_message(replays[node]), deferred_nodes=deferred_count
         )

@@ -137,7 +137,7 @@ class FederationReconciler(Reconciler[str]):
 
     # Timestamps in the future.
 
-    def _find_pending_caps(self) -> list[tuple[Key, facts_pb2.Admission]]:
+    def _find_pending_caps(self) -> list[tuple[Key, facts_pb2.TimestampCap]]:
         """Returns the records that must be written to cap event timestamps that lie in the future."""
         return find_pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 

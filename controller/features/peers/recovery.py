@@ -7,6 +7,8 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from souverix.internal.v1.facts_pb2 import StreamSealed
+
 from controller.auth.caller import Caller
 from controller.features.domains.governance import write_retirement
 from controller.fleet import log_rollback, recovery
@@ -43,7 +45,6 @@ from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import build_revocation
 from federation.writes.transfers import authority_key
 from souverix.formatting import enum_field_name
-from souverix.internal.v1.facts_pb2 import StreamSealed
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
 
@@ -223,15 +224,15 @@ class MembershipConfirmation(ServicePart):
                 grant = pending_grants[member.controller]
                 admit(context.proposal, grant)
                 if member.admitted:
-                    self._audit_admission(context, caller, grant)
+                    self._audit_confirmation(context, caller, grant)
             elif member.excluded:
                 context.write(*authority_key(member.domain), lost_records[member.domain])
             elif member.state != controller_pb2.MEMBERSHIP_STATE_TRUSTED:
-                raise _admission_error(member)
+                raise _confirmation_error(member)
         if context.proposal.size - start_size > FULL_BYTES:
             raise InvalidField("admit", "lists too many children for one commit; admit fewer children at a time")
 
-    def _audit_admission(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
+    def _audit_confirmation(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
         record = caller.audit_record(
             "controller.admitted",
             resource=f"domains/{grant.domain}",
@@ -302,7 +303,7 @@ class MembershipConfirmation(ServicePart):
         return revocations
 
 
-def _admission_error(member: Member) -> WrongState:
+def _confirmation_error(member: Member) -> WrongState:
     if member.state == controller_pb2.MEMBERSHIP_STATE_MISSING:
         return WrongState(
             f"{member.controller} has not presented its grant to this replica",

@@ -51,7 +51,7 @@ from controller.fleet.revisions.history import (
     read_policy_history,
 )
 from controller.fleet.state_view import StateView, is_retired
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
 from controller.readmodel.filter import compile_filter
@@ -245,7 +245,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         reply.blockers.extend(iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None))
         if (review := self._replica.release_review) is not None:
             if rejections := await severity_rejections(
-                review, AdmissionPolicy(supply_view, 0), domain, stored_spec, spec
+                review, SupplyPolicyEvaluator(supply_view, 0), domain, stored_spec, spec
             ):
                 reply.blockers.extend(rejections)
             else:

@@ -36,7 +36,7 @@ from controller.fleet.desired.release_review import ReleaseChange
 from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import Keys, get_value
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
@@ -101,7 +101,7 @@ class PolicyEffects:
         self._preceding, self._edits = preceding, {**preceding, name: edited_policy}
         self._is_staged = edited_policy is not None and edited_policy.spec.HasField("strategy")
         self._policies: dict[Hashable, list[PolicyAtRevision]] = {}
-        self._assignments = cache(partial(Assignments, state, supply_policy=AdmissionPolicy(supply_view, 0)))
+        self._assignments = cache(partial(Assignments, state, supply_policy=SupplyPolicyEvaluator(supply_view, 0)))
         self._unexamined_count, self._changed_count = len(candidates.rows), 0
         self._effects: Counter[_Effect] = Counter()
         self._warnings: Counter[str] = Counter()

@@ -13,8 +13,8 @@ from controller.fleet.desired.effective import (
     get_policies_on_path,
     sort_by_precedence,
 )
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import get_node_labels
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import NodeRelease
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC
 from federation.events.identifiers import Key
@@ -51,7 +51,7 @@ def build_node_preview(
     path_policies = get_policies_on_path(state, domain)
     for policy in policies:
         path_policies = with_policy(state, path_policies, policy)
-    supply_policy = AdmissionPolicy(state_view, 0)
+    supply_policy = SupplyPolicyEvaluator(state_view, 0)
     effective = effective_state(state_view, domain, subject, path_policies)
     reply = policy_pb2.PreviewNodeResponse(
         labels=get_node_labels(domain, subject, NODE_SPEC.read(state_view, domain, subject))

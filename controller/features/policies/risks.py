@@ -12,8 +12,8 @@ from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changed_paths, get_value
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade, is_order_ambiguous
 
@@ -32,7 +32,7 @@ class NodeUpdate:
         before: EffectiveState,
         after: EffectiveState,
         can_read: Callable[[str], bool],
-        previous_supply_policy: AdmissionPolicy | None = None,
+        previous_supply_policy: SupplyPolicyEvaluator | None = None,
         redelivered: Collection[str] = (),
     ) -> None:
         self._node, self._can_read, self._supply_policy = (node, can_read, node.assignments.supply_policy)

@@ -13,8 +13,8 @@ from controller.fleet.desired.release_review import (
     requested_versions,
     resolve_releases,
 )
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import select_content
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import find_release_by_digest
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.v1 import artifact_pb2, plan_pb2, policy_pb2, release_pb2
@@ -76,7 +76,7 @@ async def compare_vulnerabilities(
 
 async def severity_rejections(
     review: ReleaseReview,
-    supply_policy: AdmissionPolicy,
+    supply_policy: SupplyPolicyEvaluator,
     owner: str,
     old_spec: policy_pb2.PolicySpec,
     new_spec: policy_pb2.PolicySpec,

@@ -1,4 +1,4 @@
-"""Software supply chain: artifacts, payloads, SBOMs and admission policies."""
+"""Software supply chain: artifacts, payloads, SBOMs and supply policies."""
 
 from __future__ import annotations
 

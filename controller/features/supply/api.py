@@ -9,8 +9,8 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.auth.caller import Caller
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import WORST_FIRST, InstalledComponent, verify_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.readmodel.columns import NodeColumns
 from controller.rpc.paging import parse_page
 from controller.rpc.scopes import DomainScope
@@ -35,7 +35,7 @@ class SupplyQueries(ServicePart):
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
         state_view, freshness, columns, is_selected = await select_nodes(self._replica, request, domains)
-        supply_policy = AdmissionPolicy(state_view, freshness.now_ms)
+        supply_policy = SupplyPolicyEvaluator(state_view, freshness.now_ms)
         findings, finding_indices = _evaluate_rows(columns, supply_policy, is_selected)
         verdicts = np.array([finding.verdict for finding in findings] or [COMPONENT_VERDICT_UNSPECIFIED])[
             finding_indices
@@ -59,7 +59,7 @@ class SupplyQueries(ServicePart):
 
 
 def _evaluate_rows(
-    columns: NodeColumns, supply_policy: AdmissionPolicy, is_selected: Any
+    columns: NodeColumns, supply_policy: SupplyPolicyEvaluator, is_selected: Any
 ) -> tuple[list[artifact_pb2.UnverifiedNode], npt.NDArray[np.int64]]:
     """Evaluates each distinct (domain, installed components) pair among the selected rows.
 
@@ -78,7 +78,7 @@ def _evaluate_rows(
 
 
 def _describe_worst_component(
-    supply_policy: AdmissionPolicy, domain: str, components: Sequence[InstalledComponent]
+    supply_policy: SupplyPolicyEvaluator, domain: str, components: Sequence[InstalledComponent]
 ) -> artifact_pb2.UnverifiedNode:
     """Describes the first component with the worst verdict, or returns an empty message if there are no components."""
     if not components:

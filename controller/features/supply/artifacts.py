@@ -21,9 +21,9 @@ from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_access import get_referenced_digests
 from controller.fleet.supply.missing_content import missing_content
+from controller.fleet.supply.policy_evaluator import is_stale, recorded_verdict
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain

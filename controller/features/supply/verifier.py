@@ -15,7 +15,8 @@ from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_STO
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.state_view import StateView, exists
-from controller.fleet.supply.admission_policy import (
+from controller.fleet.supply.content_access import can_access_content, get_referenced_blobs
+from controller.fleet.supply.policy_evaluator import (
     VERSION_NOT_PROVED,
     build_verdict,
     collect_summary_trust,
@@ -26,7 +27,6 @@ from controller.fleet.supply.admission_policy import (
     spec_digest,
     unsigned_version_reason,
 )
-from controller.fleet.supply.content_access import can_access_content, get_referenced_blobs
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification

@@ -42,9 +42,9 @@ from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
 from controller.fleet.state_view import StateView, committed_state
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
 
 
@@ -55,9 +55,9 @@ class Assignments:
     changes.
     """
 
-    def __init__(self, state_view: StateView, domain: str, supply_policy: AdmissionPolicy | None = None) -> None:
+    def __init__(self, state_view: StateView, domain: str, supply_policy: SupplyPolicyEvaluator | None = None) -> None:
         self.state_view, self.domain = state_view, domain
-        self.supply_policy = supply_policy or AdmissionPolicy(state_view, 0)
+        self.supply_policy = supply_policy or SupplyPolicyEvaluator(state_view, 0)
         #: The policies on the domain's path by resource name, from the root down, including deleted ones.
         self.histories = {history.name: history for history in histories_on_path(state_view, domain)}
         #: The policies whose revision can differ between nodes.

@@ -31,8 +31,8 @@ from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.exceptions import get_excepted_groups, get_exception_end_times, get_restrictions
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import read_node_platform
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import NodeRelease, release_message
 from federation.errors import InvalidWrite
 from federation.events.aspects import LIFECYCLE
@@ -83,7 +83,7 @@ class DesiredStates:
     def __init__(self, state_view: StateView) -> None:
         self._state_view = state_view
         #: Evaluated at time 0, so an expired verification result stays valid until the artifact is verified again.
-        self._supply_policy = AdmissionPolicy(state_view, 0)
+        self._supply_policy = SupplyPolicyEvaluator(state_view, 0)
         self._domains: dict[str, _DomainCache] = {}
         self._upcoming: dict[bytes, bytes] = {}
 

@@ -11,7 +11,7 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, node_pb2
 from souverix.versions import explain_irreversible
@@ -30,7 +30,7 @@ class RenderedSpec(NamedTuple):
 
 
 def render(
-    effective: EffectiveState, actual: node_pb2.ActualState, supply_policy: AdmissionPolicy, domain: str
+    effective: EffectiveState, actual: node_pb2.ActualState, supply_policy: SupplyPolicyEvaluator, domain: str
 ) -> RenderedSpec:
     """Builds the spec to deliver to a node in `domain`, withholding any component that fails a safety check.
 
@@ -67,7 +67,7 @@ def render(
     return RenderedSpec(components, guarded_components)
 
 
-def why_version_unverified(component: str, version: str, supply_policy: AdmissionPolicy, domain: str) -> str:
+def why_version_unverified(component: str, version: str, supply_policy: SupplyPolicyEvaluator, domain: str) -> str:
     """Returns an explanation if the supply policy of `domain` blocks a version, or else an empty string."""
     if supply_policy.admits(domain, version, component):
         return ""
@@ -76,7 +76,7 @@ def why_version_unverified(component: str, version: str, supply_policy: Admissio
 
 
 def why_version_blocked(
-    version: str, state: node_pb2.ComponentState, supply_policy: AdmissionPolicy, domain: str
+    version: str, state: node_pb2.ComponentState, supply_policy: SupplyPolicyEvaluator, domain: str
 ) -> str:
     """Returns an explanation if installing `version` would undo an irreversible release, or else an empty string."""
     if state.version in ("", version):

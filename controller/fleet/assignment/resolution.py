@@ -6,14 +6,14 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import NodeRelease, build_node_release
 from souverix.v1 import artifact_pb2, release_pb2
 
 
 def resolve_node_release(
-    supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
+    supply_policy: SupplyPolicyEvaluator, domain: str, subject: str, component: str, version: str
 ) -> NodeRelease | None:
     """Resolves a component version to a release for one node.
 
@@ -67,7 +67,9 @@ def _rejected_release(reason: str) -> NodeRelease:
     return NodeRelease("", spec, verdict, is_verified=False, content=None, rejection=reason)
 
 
-def _declaring_domain(supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str) -> str:
+def _declaring_domain(
+    supply_policy: SupplyPolicyEvaluator, domain: str, subject: str, component: str, version: str
+) -> str:
     """Returns the domain of the policy that declares a node's version, or else the node's own domain."""
     node = Assignments(supply_policy.state_view, domain, supply_policy).read_node(subject)
     field = GovernedField(VERSION_FIELD, component)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from controller.fleet.supply.admission_policy import AdmissionPolicy, Coverage
+from controller.fleet.supply.policy_evaluator import Coverage, SupplyPolicyEvaluator
 from souverix.tpm.boot_log import PROGRAMS_PCR, SECURE_BOOT_PCR
 from souverix.v1 import attestation_pb2
 from souverix.v1.attestation_pb2 import MeasuredBoot, RegisterFinding
@@ -54,7 +54,7 @@ class ReleasedPrograms:
     change.
     """
 
-    def __init__(self, supply_policy: AdmissionPolicy) -> None:
+    def __init__(self, supply_policy: SupplyPolicyEvaluator) -> None:
         self._supply_policy = supply_policy
         self._programs: dict[tuple[str, str], dict[str, EfiProgram]] = {}
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple, Protocol
 
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions, get_policies_on_path
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.v1 import artifact_pb2, node_pb2, plan_pb2
 
 #: (component, version) pairs.
@@ -57,7 +57,7 @@ class ReleaseReview(Protocol):
         """Returns the vulnerabilities that an update fixes and introduces. The node count is left unset."""
 
 
-def requested_versions(supply_policy: AdmissionPolicy, domain: str, value: StateDeclaration) -> Versions:
+def requested_versions(supply_policy: SupplyPolicyEvaluator, domain: str, value: StateDeclaration) -> Versions:
     """Returns the versions that a declaration requests, directly or through a referenced policy."""
     declarations: list[StateDeclaration] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
@@ -69,7 +69,9 @@ def requested_versions(supply_policy: AdmissionPolicy, domain: str, value: State
     return {(field.component, version) for field, version in versions.items()}
 
 
-def resolve_releases(supply_policy: AdmissionPolicy, domain: str, versions: Versions) -> Iterator[ReviewedRelease]:
+def resolve_releases(
+    supply_policy: SupplyPolicyEvaluator, domain: str, versions: Versions
+) -> Iterator[ReviewedRelease]:
     """Yields every release that one of `versions` can resolve to in a domain."""
     for component, version in sorted(versions):
         for artifact in supply_policy.index.artifacts(domain, version, component):

@@ -1,1 +1,1 @@
-"""Machine enrollment: join tokens, enrollment stages and admission decisions. Performs no I/O."""
+"""Machine enrollment: join tokens, enrollment stages and join decisions. Performs no I/O."""

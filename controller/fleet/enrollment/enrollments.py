@@ -1,4 +1,4 @@
-"""Admission decisions for machines that present a join token or await approval.
+"""Join decisions for machines that present a join token or await approval.
 
 The caller supplies the function that issues certificates, and writes the resulting records.
 """

@@ -24,7 +24,7 @@ from controller.fleet.revocation.targets import (
 from controller.fleet.state_view import StateView, get_effective_ms
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
-from federation.events.aspects import ADMISSION, REVOCATION
+from federation.events.aspects import REVOCATION, TIMESTAMP_CAP
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -124,7 +124,7 @@ class Revocations:
         """Updates the index after a commit."""
         if not self._is_loaded:
             return
-        if applied.select_keys(ADMISSION):
+        if applied.select_keys(TIMESTAMP_CAP):
             self._is_loaded = False  # The effective times of revocations may have changed.
             return
         for key in applied.select_keys(REVOCATION):

@@ -12,8 +12,8 @@ from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, get_resource_name
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
@@ -93,7 +93,7 @@ def describe_changed_release(state_view: StateView, revision: Revision) -> str:
 
 def explain_missing_release(state_view: StateView, revision: Revision, domain: str) -> str:
     """Returns why a domain cannot deliver one of a revision's releases yet, or an empty string."""
-    supply_policy = AdmissionPolicy(state_view, 0)
+    supply_policy = SupplyPolicyEvaluator(state_view, 0)
     for name, component in sorted(revision.spec.components.items()):
         version, digest = component.target_version, revision.record.release_digests.get(name)
         if digest is None:

@@ -12,7 +12,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY, NODE_LABELS, select_labels
@@ -70,7 +70,7 @@ def describe_file_drift(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) 
 
 
 def file_drifts(
-    supply_policy: AdmissionPolicy,
+    supply_policy: SupplyPolicyEvaluator,
     domain: str,
     subject: str,
     desired: node_pb2.DesiredState,
@@ -86,7 +86,7 @@ def file_drifts(
 
 
 def compare_files(
-    supply_policy: AdmissionPolicy,
+    supply_policy: SupplyPolicyEvaluator,
     domain: str,
     spec: node_pb2.ComponentSpec,
     state: node_pb2.ComponentState,
@@ -115,6 +115,6 @@ def compare_files(
     )
 
 
-def _release_has_templates(supply_policy: AdmissionPolicy, domain: str, component: str, version: str) -> bool:
+def _release_has_templates(supply_policy: SupplyPolicyEvaluator, domain: str, component: str, version: str) -> bool:
     artifact = supply_policy.artifact(domain, version, component) if version else None
     return artifact is not None and artifact[1].has_templates

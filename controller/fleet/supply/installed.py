@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import installed_digest, release_contents
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.v1 import node_pb2, release_pb2, supply_chain_pb2
 from souverix.v1.supply_chain_pb2 import (
     COMPONENT_VERDICT_UNKNOWN,
@@ -70,7 +70,9 @@ def list_installed_components(actual: node_pb2.ActualState) -> tuple[InstalledCo
     return tuple(map(to_installed_component, components))
 
 
-def compare_content(supply_policy: AdmissionPolicy, domain: str, installed: InstalledComponent) -> ContentComparison:
+def compare_content(
+    supply_policy: SupplyPolicyEvaluator, domain: str, installed: InstalledComponent
+) -> ContentComparison:
     """Compares a component's measured digest with its version's release. Content for any platform is a match."""
     component, version, digest = installed
     if digest == CORRUPT_DIGEST:
@@ -90,7 +92,7 @@ def compare_content(supply_policy: AdmissionPolicy, domain: str, installed: Inst
 
 
 def verify_component(
-    supply_policy: AdmissionPolicy, domain: str, installed: InstalledComponent
+    supply_policy: SupplyPolicyEvaluator, domain: str, installed: InstalledComponent
 ) -> tuple[supply_chain_pb2.ComponentVerdict, str]:
     """Returns a component's verdict in a domain, with an explanation unless it is verified."""
     if not installed.version:
@@ -118,7 +120,7 @@ def has_content_mismatch(
     ]
     if not measured_components:
         return False
-    supply_policy = AdmissionPolicy(state_view, 0)
+    supply_policy = SupplyPolicyEvaluator(state_view, 0)
     return any(
         compare_content(supply_policy, domain, installed).match is ContentMatch.OTHER
         for installed in measured_components

@@ -6,8 +6,8 @@ import base64
 import json
 from typing import Final, NamedTuple
 
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import build_platform_list, installed_digest, release_contents
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.release_index import DeclaredArtifact
 from federation.events.aspects import ARTIFACT_VERDICT
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
@@ -44,7 +44,7 @@ class NodeRelease(NamedTuple):
 
 
 def find_release_by_digest(
-    supply_policy: AdmissionPolicy, domain: str, component: str, digest: str, version: str = ""
+    supply_policy: SupplyPolicyEvaluator, domain: str, component: str, digest: str, version: str = ""
 ) -> NodeRelease | None:
     """Returns the release whose content a node has measured, or None if no artifact matches.
 
@@ -69,7 +69,7 @@ def find_release_by_digest(
     return min(matches, key=lambda release: (release.spec.version != version, not release.is_verified), default=None)
 
 
-def release_message(supply_policy: AdmissionPolicy, domain: str, release: NodeRelease) -> release_pb2.Release:
+def release_message(supply_policy: SupplyPolicyEvaluator, domain: str, release: NodeRelease) -> release_pb2.Release:
     """Builds the `Release` message to send to a node in `domain`."""
     spec = release.spec
     if release.content is None:
@@ -102,7 +102,10 @@ def _signature_documents(spec: artifact_pb2.ArtifactSpec) -> list[bytes]:
 
 
 def build_node_release(
-    supply_policy: AdmissionPolicy, domain: str, artifact: DeclaredArtifact, content: release_pb2.PlatformContent | None
+    supply_policy: SupplyPolicyEvaluator,
+    domain: str,
+    artifact: DeclaredArtifact,
+    content: release_pb2.PlatformContent | None,
 ) -> NodeRelease:
     """Builds the `NodeRelease` for `artifact` as seen from `domain`, with `content` as the node's platform content."""
     owner, component, version, digest = artifact.claim

@@ -30,7 +30,7 @@ from souverix.v1 import artifact_pb2, supply_chain_pb2
 #: Size of the merged policy cache, which is keyed by the policy events. Every write of a desired version reads it.
 MERGE_CACHE_SIZE: Final = 1024
 
-#: A signature is always required, because the admission policy is meaningless without one.
+#: A signature is always required, because the supply policy is meaningless without one.
 BASE_REQUIREMENTS: Final = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE})
 
 #: Maximum number of current and former keys or roots per signer. Every signature is checked against all of them.

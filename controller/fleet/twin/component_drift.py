@@ -17,10 +17,10 @@ from controller.fleet.configuration_drift import (
 )
 from controller.fleet.desired.effective import GovernedField
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import compare_updater
 from controller.fleet.supply.config_files import FILES_FIELD, compare_files
 from controller.fleet.supply.installed import to_installed_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.software_drift import DIGEST_FIELD, software_difference
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -75,7 +75,7 @@ class ComponentComparison:
         *,
         labels: Mapping[str, str],
         rules: ComparisonRules,
-        supply_policy: AdmissionPolicy,
+        supply_policy: SupplyPolicyEvaluator,
         domain: str,
     ) -> None:
         self._actual, self._labels, self._rules = actual, labels, rules

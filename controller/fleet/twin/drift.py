@@ -31,8 +31,8 @@ from controller.fleet.desired.effective import EffectiveState, PolicyAtRevision,
 from controller.fleet.drift_waivers import MEASURED_FIELD, POLICY_FIELD, Waivers
 from controller.fleet.held_reports import find_latest_report
 from controller.fleet.state_view import StateView, get_effective_ms, set_duration, set_time, timestamp
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import FILES_FIELD, get_node_labels
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
 from controller.fleet.twin.component_views import ComponentVersions, target_versions
@@ -181,7 +181,7 @@ class DriftAnalyzer:
         self._state_view = state_view
         self._assignments: dict[str, Assignments] = {}
         self._limits: dict[str, DomainLimits] = {}
-        self._supply_policy = AdmissionPolicy(state_view, now_ms)
+        self._supply_policy = SupplyPolicyEvaluator(state_view, now_ms)
         self._compliance = ComplianceChecker()
         self._get_constraints = cache(partial(get_inherited_constraints, state_view))
         self._find_group_rule = cache(partial(find_group_rule, state_view))

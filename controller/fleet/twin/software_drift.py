@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import CORRUPT_DIGEST, ContentMatch, InstalledComponent, compare_content
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.v1 import drift_pb2
 from souverix.versions import get_version_difference
 
@@ -27,7 +27,7 @@ class SoftwareDifference(NamedTuple):
 
 
 def software_difference(
-    supply_policy: AdmissionPolicy, domain: str, desired: str, installed: InstalledComponent
+    supply_policy: SupplyPolicyEvaluator, domain: str, desired: str, installed: InstalledComponent
 ) -> SoftwareDifference:
     """Compares an installed component with the release that version `desired` resolves to in `domain`."""
     if (difference := get_version_difference(desired, installed.version)) is not None:

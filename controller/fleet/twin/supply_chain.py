@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from controller.fleet.supply.admission_policy import VERSION_NOT_PROVED, AdmissionPolicy
 from controller.fleet.supply.certificates import describe_chain
 from controller.fleet.supply.hardware import get_effective_hardware
 from controller.fleet.supply.installed import (
@@ -15,6 +14,7 @@ from controller.fleet.supply.installed import (
     verify_component,
 )
 from controller.fleet.supply.platforms import select_sbom
+from controller.fleet.supply.policy_evaluator import VERSION_NOT_PROVED, SupplyPolicyEvaluator
 from controller.fleet.twin.component_views import find_primary_component
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
@@ -22,7 +22,7 @@ from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 SIGNATURE_DIGITS: Final = 32
 
 
-def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
+def fill_artifacts(node: node_pb2.Node, supply_policy: SupplyPolicyEvaluator) -> None:
     """Populates `supply_chain` from the artifacts that match the node's reported software and firmware."""
     _fill_firmware(node, supply_policy)
     for installed in list_installed_components(node.actual_state):
@@ -32,7 +32,7 @@ def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
         software.os_image.version = booted_version
 
 
-def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
+def _fill_firmware(node: node_pb2.Node, supply_policy: SupplyPolicyEvaluator) -> None:
     hardware, version = node.spec.hardware, node.inventory.firmware_version
     if not version and not hardware.firmware_baseline:
         return
@@ -51,7 +51,7 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
         firmware.provenance, firmware.provenance_ref = provenance, firmware.artifact
 
 
-def _fill_component(node: node_pb2.Node, supply_policy: AdmissionPolicy, installed: InstalledComponent) -> None:
+def _fill_component(node: node_pb2.Node, supply_policy: SupplyPolicyEvaluator, installed: InstalledComponent) -> None:
     name, version, digest = installed
     component = node.supply_chain.components.add(name=name, version=version)
     component.verdict, component.reason = verify_component(supply_policy, node.domain, installed)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import list_installed_components, verify_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.known_good import extract_known_good_state
 from souverix.v1 import node_pb2, observation_pb2
 from souverix.v1.supply_chain_pb2 import COMPONENT_VERDICT_VERIFIED
@@ -43,7 +43,7 @@ def fill_update_history(node: node_pb2.Node, installations: Iterable[observation
 
 
 def fill_last_known_good(
-    node: node_pb2.Node, report: node_pb2.ActualState | None, supply_policy: AdmissionPolicy
+    node: node_pb2.Node, report: node_pb2.ActualState | None, supply_policy: SupplyPolicyEvaluator
 ) -> None:
     """Populates `last_known_good` from a node's last report, unless its trust score is 0.
 
@@ -58,7 +58,7 @@ def fill_last_known_good(
         node.last_known_good.caveat = "; ".join(_caveats(node, supply_policy))
 
 
-def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[str]:
+def _caveats(node: node_pb2.Node, supply_policy: SupplyPolicyEvaluator) -> Iterable[str]:
     """Yields problems with the last known good state that only the controller can detect."""
     good_state = node.last_known_good
     state = node_pb2.ActualState()

@@ -226,7 +226,7 @@ class RelayStream:
             self._outbox.drop(index)
             self._has_capacity.set()
             if stream.task is not None and not self._heartbeats.has_link(index):
-                # A session that is waiting for admission does not read its input, so cancel it. Defer the cancellation
+                # A session that is in the connect queue does not read its input, so cancel it. Defer the cancellation
                 # until the task has started, or its cleanup would not free the index.
                 asyncio.get_running_loop().call_soon(stream.task.cancel)
 

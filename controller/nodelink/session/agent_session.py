@@ -18,7 +18,6 @@ from controller.auth.client_identity import get_current_client
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.state_view import NodePlacement
-from controller.nodelink.admission import ReconnectStage
 from controller.nodelink.agent_keys import (
     draft_pin,
     draft_trust_chain,
@@ -27,6 +26,7 @@ from controller.nodelink.agent_keys import (
     is_trust_chain_recorded,
     pinned_key,
 )
+from controller.nodelink.connect_queue import ReconnectStage
 from controller.nodelink.handshake import ConnectionRejected, check_hello, count_backlog, next_frame
 from controller.nodelink.incidents import is_backlog_rejected
 from controller.nodelink.link import (
@@ -137,14 +137,14 @@ class AgentSession:
             identification = Identification(self._link_manager, journal, hello, self._peer, self._relay)
             async with _while_leading(journal):
                 placement = await identification.check_hello()
-            await identification.wait_for_admission(placement)
+            await identification.wait_in_connect_queue(placement)
             identification.check_unchanged(placement)
             nonce = secrets.token_bytes(NONCE_BYTES)
             challenged_s = idle_clock_s()
             yield self._build_challenge(hello, placement, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
-            async with self._link_manager.admission.slots.acquire(ReconnectStage.PROOF), _while_leading(journal):
+            async with self._link_manager.connect_queue.slots.acquire(ReconnectStage.PROOF), _while_leading(journal):
                 identification.check_unchanged(placement)
                 await identification.verify_proof(placement, nonce, proof)
                 reconnect = await self._open_link(identification, placement)

@@ -94,13 +94,13 @@ class Identification:
             await self._check_pinned_key(placement, None)
         return placement
 
-    async def wait_for_admission(self, placement: NodePlacement) -> None:
-        """Waits in the admission queue. Raises `ConnectionRejected` if the controller is full or too busy."""
+    async def wait_in_connect_queue(self, placement: NodePlacement) -> None:
+        """Waits in the connect queue. Raises `ConnectionRejected` if the controller is full or too busy."""
         link_manager, hello, client = self._link_manager, self.hello, get_current_client()
         link_manager.check_capacity(hello.node)
         last_committed = last_report_sequence(link_manager.replica.state, placement.domain, hello.node, hello.source)
         caller = client.principal if client is not None else ""
-        await link_manager.admission.admit(hello, caller, is_behind=count_backlog(hello, last_committed) > 0)
+        await link_manager.connect_queue.admit(hello, caller, is_behind=count_backlog(hello, last_committed) > 0)
 
     def check_unchanged(self, placement: NodePlacement) -> None:
         """Rechecks the conditions that can change during the handshake.

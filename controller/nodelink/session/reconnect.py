@@ -13,7 +13,7 @@ import time
 
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.nodelink.admission import ReconnectStage
+from controller.nodelink.connect_queue import ReconnectStage
 from controller.nodelink.incidents import find_open_incident
 from controller.nodelink.link import Link
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
@@ -155,7 +155,7 @@ class Reconnect:
             self._transition(SessionTrigger.END_VERIFIED)
             self._staged_backlog = None
             self._remaining_reports = result
-            async with link_manager.admission.slots.acquire(ReconnectStage.REPLAY):
+            async with link_manager.connect_queue.slots.acquire(ReconnectStage.REPLAY):
                 await self.intake.replay(staged_backlog.reports)
             if result:
                 self._transition(SessionTrigger.MORE_BACKLOG)

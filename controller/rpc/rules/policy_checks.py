@@ -40,7 +40,7 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import build_entry_node_spec
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import get_live_subtree
 from controller.readmodel.node_samples import sample_policy_nodes
@@ -131,7 +131,7 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
 
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """Prevents the caller from substituting different content for a version that an ancestor's policy enforces."""
-    new, supply_policy = change.new, AdmissionPolicy(change.before, 0)
+    new, supply_policy = change.new, SupplyPolicyEvaluator(change.before, 0)
     if new is None:
         return
     for node in _find_governed_nodes_in_any_revision(change):
@@ -147,7 +147,7 @@ def check_supply_policy(change: RecordChange) -> None:
 
     A zone could otherwise keep its nodes on an older version.
     """
-    before, after = AdmissionPolicy(change.before, 0), AdmissionPolicy(change.after, 0)
+    before, after = SupplyPolicyEvaluator(change.before, 0), SupplyPolicyEvaluator(change.after, 0)
     for node in _find_governed_nodes_in_any_revision(change):
         for version in node.versions():
             if before.admits(node.domain, *version) and not after.admits(node.domain, *version):
@@ -238,7 +238,7 @@ def _get_policy_effects(
         effects.add((policy.name, "applies"))
         if node.matches(policy.spec) or not _may_be_shadowed(state_view, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
-    supply_policy, versions = (AdmissionPolicy(state_view, 0), get_declared_versions(effective.desired))
+    supply_policy, versions = (SupplyPolicyEvaluator(state_view, 0), get_declared_versions(effective.desired))
     for field, values in effective.contributions.items():
         if not supply_policy.admits(domain, versions.get(field, ""), field.component):
             continue  # The guard withholds the version, so the policy does not have this effect.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from controller.fleet.state_view import get_resource_name
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import format_platform, release_contents
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.release_index import VersionClaim, claim_subject
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.content_use import find_release_use
@@ -21,7 +21,7 @@ def check_artifact(change: RecordChange[ArtifactSpec]) -> None:
 
     For a new version, also records the digest that the version is bound to. Raises `WrongState`.
     """
-    supply_policy = AdmissionPolicy(change.before, 0)
+    supply_policy = SupplyPolicyEvaluator(change.before, 0)
     if change.new is None:
         _check_deletion(change, supply_policy)
     elif change.old is None or _immutable_fields(change.old) != _immutable_fields(change.new):
@@ -48,7 +48,7 @@ def _check_edit(change: RecordChange[ArtifactSpec]) -> None:
         )
 
 
-def _check_version(change: RecordChange[ArtifactSpec], supply_policy: AdmissionPolicy) -> None:
+def _check_version(change: RecordChange[ArtifactSpec], supply_policy: SupplyPolicyEvaluator) -> None:
     """Raises `WrongState` if the artifact's version already exists with different content."""
     new, domain, index = change.new_value, change.key.domain, supply_policy.index
     for version in (new.version, f"{new.component}-{new.version}"):
@@ -69,7 +69,7 @@ def _check_version(change: RecordChange[ArtifactSpec], supply_policy: AdmissionP
                 )
 
 
-def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: AdmissionPolicy) -> None:
+def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: SupplyPolicyEvaluator) -> None:
     """Raises `WrongState` if the artifact is in use, unless the deletion is forced or an equivalent artifact
     remains.
     """

@@ -10,8 +10,8 @@ from typing import Any
 
 from controller.fleet.desired.release_review import ReviewedRelease, requested_versions, resolve_releases
 from controller.fleet.state_view import get_resource_name
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import release_contents, select_sbom
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.trust import effective_policy, has_severity_limit
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.revision_checks import history_before
@@ -101,5 +101,5 @@ def _has_severity_limit(change: RecordChange) -> bool:
     )
 
 
-def _supply_policy(change: RecordChange) -> AdmissionPolicy:
-    return change.memoize(_supply_policy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))
+def _supply_policy(change: RecordChange) -> SupplyPolicyEvaluator:
+    return change.memoize(_supply_policy, lambda: SupplyPolicyEvaluator(change.after, change.after.wall_ms))

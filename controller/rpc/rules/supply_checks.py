@@ -1,12 +1,12 @@
 """Admission checks that enforce the supply policy on records that specify a version. They raise `NotVerified`.
 
-`controller/fleet/supply/admission_policy.py` determines which software is verified.
+`controller/fleet/supply/policy_evaluator.py` determines which software is verified.
 """
 
 from __future__ import annotations
 
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.rpc.rules.change import RecordChange
 from federation.errors import NotVerified
 
@@ -31,5 +31,5 @@ def check_versions(change: RecordChange[StateDeclaration]) -> None:
             )
 
 
-def _supply_policy(change: RecordChange) -> AdmissionPolicy:
-    return change.memoize(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))
+def _supply_policy(change: RecordChange) -> SupplyPolicyEvaluator:
+    return change.memoize(SupplyPolicyEvaluator, lambda: SupplyPolicyEvaluator(change.after, change.after.wall_ms))

@@ -18,13 +18,13 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import exists
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     get_required_payloads,
     read_node_platform,
     release_contents,
     select_content,
 )
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import estimate_air_gap_delay_ms
@@ -73,7 +73,7 @@ async def find_required_content(
     """
     if next(iter(state.iter_subjects_in_all_domains("artifacts")), None) is None:
         return []
-    supply_policy = AdmissionPolicy(state, 0)
+    supply_policy = SupplyPolicyEvaluator(state, 0)
     domains = list(state.authority.list_subtree(root_domain))
     requirements, platforms = set[_ReleaseRequirement](), defaultdict[str, set[_NodePlatform]](set)
     for domain in domains:
@@ -132,7 +132,7 @@ def find_silent_domains(state: FederationState, root_domain: str, freshness: Fre
 
 async def find_rollback_payloads(state: FederationState, root_domain: str) -> dict[str, str]:
     """Returns the payloads needed for rollbacks in a subtree, as a map from digest to the policy or node using it."""
-    supply_policy, requirements = AdmissionPolicy(state, 0), dict[_ReleaseRequirement, str]()
+    supply_policy, requirements = SupplyPolicyEvaluator(state, 0), dict[_ReleaseRequirement, str]()
     for domain in list(state.authority.list_subtree(root_domain)):
         histories, platforms = histories_on_path(state, domain), set[_NodePlatform]()
         if all(len(history.revisions) < 2 for history in histories):
@@ -168,7 +168,7 @@ def find_content_by_digest(state: FederationState, digests: Collection[str]) -> 
 
 
 async def _iter_nodes(
-    state: FederationState, domain: str, supply_policy: AdmissionPolicy
+    state: FederationState, domain: str, supply_policy: SupplyPolicyEvaluator
 ) -> AsyncIterator[tuple[AssignedNode, _NodePlatform]]:
     """Yields each node of a domain with its platform."""
     subjects = state.iter_subjects(domain, "nodes")
@@ -188,7 +188,9 @@ def _iter_target_revisions(state: FederationState, domain: str) -> Iterator[Stat
             yield from (revision.spec for revision in (history.latest, history.target, history.stable) if revision)
 
 
-def _resolve_content(supply_policy: AdmissionPolicy, requirement: _ReleaseRequirement) -> Iterator[ReleaseContent]:
+def _resolve_content(
+    supply_policy: SupplyPolicyEvaluator, requirement: _ReleaseRequirement
+) -> Iterator[ReleaseContent]:
     domain, component, version, platform = requirement
     # A release's platforms can be split across several artifacts.
     for artifact in supply_policy.release_artifacts(domain, version, component):

@@ -161,6 +161,6 @@ def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_cloc
     assert found is not None
     status = attacked.root.stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=DEADLINE_S)
     assert abs(status.clock.ToMilliseconds() - now_ms) < 60_000
-    wait_until(lambda: written_by_root() > before, "the admission of the event")
+    wait_until(lambda: written_by_root() > before, "the timestamp cap of the event")
     attacked.root.update_policy(HOSTILE, "early", "v2")
     assert attacked.root.policy_version(HOSTILE, "early") == "v2"

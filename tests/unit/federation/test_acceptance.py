@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import ADMISSION, AUTHORITY, CERTIFICATE_AUTHORITY, POLICY
+from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, POLICY, TIMESTAMP_CAP
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run
@@ -279,11 +279,11 @@ def test_ordinary_write_under_an_unknown_term_is_accepted_and_ranks_lowest(
     assert root.state.authority.rank_term("region-a", write) == ()
 
 
-# Admissions.
+# Timestamp caps.
 
 
-def admission_run(writer: MemoryController, domain: str, **fields: object) -> event_pb2.Run:
-    record = facts_pb2.Admission(
+def timestamp_cap_run(writer: MemoryController, domain: str, **fields: object) -> event_pb2.Run:
+    record = facts_pb2.TimestampCap(
         controller="edge-a1-control",
         incarnation="1",
         lane=int(Lane.STATE),
@@ -293,7 +293,7 @@ def admission_run(writer: MemoryController, domain: str, **fields: object) -> ev
     )
     for name, value in fields.items():
         setattr(record, name, value)
-    writer.submit(lambda p: p.write(domain, "admissions/x", ADMISSION, record, principal="x"))
+    writer.submit(lambda p: p.write(domain, "timestamp-caps/x", TIMESTAMP_CAP, record, principal="x"))
     return last_run(writer)
 
 
@@ -302,14 +302,14 @@ def test_only_the_origin_or_an_upstream_controller_can_cap_timestamps(
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     root.receive_from(region)
-    assert Judge(root).event(admission_run(region, "edge-a1")) == ""
-    assert Judge(root).event(admission_run(zone, "edge-a1", controller=zone.name)) == ""
-    run = admission_run(zone, "edge-a1", controller=region.name)
+    assert Judge(root).event(timestamp_cap_run(region, "edge-a1")) == ""
+    assert Judge(root).event(timestamp_cap_run(zone, "edge-a1", controller=zone.name)) == ""
+    run = timestamp_cap_run(zone, "edge-a1", controller=region.name)
     assert Judge(root).event(run) == refused("NOT_ABOVE_ORIGIN")
 
 
 def test_timestamp_cap_for_an_unknown_origin_waits(root: MemoryController, region: MemoryController) -> None:
-    run = admission_run(region, "region-a")
+    run = timestamp_cap_run(region, "region-a")
     assert Judge(root).event(run) == pending("KEY_UNKNOWN")
 
 
@@ -320,8 +320,8 @@ def test_timestamp_cap_without_a_valid_lane_is_harmless(
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     assert zone.state.authority.get_path("edge-a1") is not None
     root.receive_from(region)
-    record = facts_pb2.Admission(controller=zone.name, incarnation="1", lane=lane)
-    body = event_pb2.Event(subject="admissions/x", admission=record)
+    record = facts_pb2.TimestampCap(controller=zone.name, incarnation="1", lane=lane)
+    body = event_pb2.Event(subject="timestamp-caps/x", timestamp_cap=record)
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     write = root.state.decoder.decode(stream, 9, body.SerializeToString())
     assert write is not None

@@ -252,7 +252,7 @@ def test_clock_follows_plausible_timestamps(root: MemoryController, region: Memo
     seen = region.write_policy("region-a", "v1")
     root.receive_from(region)
     assert root.clock.last >= seen.stamp
-    assert not [key for key, _ in root.state.table.items() if key.aspect == "admission"]
+    assert not [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
 
 
 def test_upstream_controller_caps_future_timestamps(root: MemoryController, region: MemoryController) -> None:
@@ -262,7 +262,7 @@ def test_upstream_controller_caps_future_timestamps(root: MemoryController, regi
 
     root.receive_from(region)
 
-    [key] = [key for key, _ in root.state.table.items() if key.aspect == "admission"]
+    [key] = [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
     winner = root.state.winner(key)
     assert winner is not None
     record = winner.body()
@@ -284,14 +284,14 @@ def test_timestamps_follow_the_connected_parents_clock_and_need_no_cap(
         region.commits.append(built.commit)
         assert built.commit.time_ms == region.now_ms
     root.receive_from(region)
-    assert not [key for key, _ in root.state.table.items() if key.aspect == "admission"]
+    assert not [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
 
 
 DAY_MS = 86_400_000
 
 
 def came_about(controller: MemoryController, latest_ms: int | None) -> int:
-    """How many admissions a controller owes and writes, when clocks show this."""
+    """How many timestamp caps a controller owes and writes, when clocks show this."""
 
     def write(proposal: Proposal) -> int:
         due = find_pending_timestamp_caps(controller.state, controller.identity.domain, latest_ms)
@@ -350,4 +350,4 @@ def test_downstream_controller_does_not_cap_future_timestamps(root: MemoryContro
     root.now_ms += 60_000
     root.write_policy(ROOT, "ahead")
     region.receive_from(root)
-    assert not [key for key, _ in region.state.table.items() if key.aspect == "admission"]
+    assert not [key for key, _ in region.state.table.items() if key.aspect == "timestamp_cap"]

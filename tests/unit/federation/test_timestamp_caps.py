@@ -15,8 +15,8 @@ def write(sequence: int, stamp: int, origin: Origin = ORIGIN) -> Write:
     return Write(origin, sequence, stamp, "nodes/n1", NODE_SPEC, (), (), "", "", False, (), b"")
 
 
-def cap(first: int, last: int, stamp: int) -> facts_pb2.Admission:
-    return facts_pb2.Admission(
+def cap(first: int, last: int, stamp: int) -> facts_pb2.TimestampCap:
+    return facts_pb2.TimestampCap(
         controller=ORIGIN.controller,
         incarnation=ORIGIN.incarnation,
         lane=int(Lane.STATE),

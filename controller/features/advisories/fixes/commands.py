@@ -19,7 +19,7 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.state_view import exists
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
 from souverix.versions import is_downgrade, is_order_ambiguous
 
@@ -60,7 +60,7 @@ class Fix(NamedTuple):
 class FixCommands:
     """Chooses fix commands to run against the controller of `home_domain`. Caches reads, so create one per pass."""
 
-    def __init__(self, state: FederationState, supply_policy: AdmissionPolicy, home_domain: str) -> None:
+    def __init__(self, state: FederationState, supply_policy: SupplyPolicyEvaluator, home_domain: str) -> None:
         self._state, self._supply_policy, self._home_domain = state, supply_policy, home_domain
         self._policies_on_path = functools.cache(functools.partial(get_policies_on_path, state))
         self._effective = functools.cache(self._get_effective_state)

@@ -18,8 +18,8 @@ from controller.features.advisories.fixes.releases import (
 )
 from controller.features.advisories.fixes.selection import AffectedNodes, needs_attention
 from controller.fleet.desired.release_review import ReviewedRelease
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, release_pb2
 from souverix.version_order import version_sort_key
@@ -60,7 +60,7 @@ class FixFinder:
     ) -> None:
         self._state, self._load_findings, self._node_id_at_row = (state, load_findings, node_id_at_row)
         self._platform = functools.cache(self._read_platform)
-        self._supply_policy = AdmissionPolicy(state, now_ms)
+        self._supply_policy = SupplyPolicyEvaluator(state, now_ms)
         self._commands = FixCommands(state, self._supply_policy, home_domain)
         self._findings_cache: dict[ReviewedRelease, ReleaseFindings] = {}
         self._cached_later_releases = functools.cache(self._later_releases)

@@ -24,9 +24,9 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.state_view import StateView, get_effective_ms, get_subject_domains
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import InstalledComponent, list_installed_components, verify_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.trust_score import TrustConcern
 from controller.fleet.twin.component_views import PRIMARY_COMPONENT
 from controller.fleet.twin.measurements import NodeChange
@@ -113,12 +113,12 @@ SUPPLY_CHAIN_VIOLATION = AttentionKind(
 
 
 def _has_supply_policy(fleet: NodeBatch) -> Mask:
-    enforcement_mode = AdmissionPolicy(fleet.facts, fleet.now_ms).mode
+    enforcement_mode = SupplyPolicyEvaluator(fleet.facts, fleet.now_ms).mode
     return fleet.where(lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF, "domain")
 
 
 def _describe_running_violation(
-    supply_policy: AdmissionPolicy, domain: str, components: Iterable[InstalledComponent]
+    supply_policy: SupplyPolicyEvaluator, domain: str, components: Iterable[InstalledComponent]
 ) -> str:
     """Describes the first unverified component, or returns an empty string."""
     for installed in components:
@@ -129,7 +129,7 @@ def _describe_running_violation(
 
 
 def _describe_desired_violation(
-    supply_policy: AdmissionPolicy, domain: str, versions: Iterable[tuple[str, str]]
+    supply_policy: SupplyPolicyEvaluator, domain: str, versions: Iterable[tuple[str, str]]
 ) -> str:
     """Describes the first (component, version) pair without a verified artifact, or returns an empty string."""
     coverages = (
@@ -142,7 +142,7 @@ def _describe_desired_violation(
 
 def _violating_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Vectorized equivalent of `check_supply_chain`."""
-    policy = AdmissionPolicy(fleet.facts, fleet.now_ms)
+    policy = SupplyPolicyEvaluator(fleet.facts, fleet.now_ms)
     is_running = fleet.where(partial(_describe_running_violation, policy), "domain", "installed")
     is_desired = fleet.where(partial(_describe_desired_violation, policy), "domain", "target_versions")
     severity = np.where(is_running, Severity.HIGH, Severity.MEDIUM)

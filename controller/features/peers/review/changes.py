@@ -12,7 +12,7 @@ from controller.fleet.revisions.decisions import DecisionLog
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history, with_snapshot
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.state_view import exists
-from controller.fleet.supply.admission_policy import recorded_verdict
+from controller.fleet.supply.policy_evaluator import recorded_verdict
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.resources import KINDS, Resource
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, ARTIFACT_VERDICT, EXISTENCE

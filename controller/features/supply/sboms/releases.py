@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from controller.fleet.state_view import get_resource_name
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import CORRUPT_DIGEST, InstalledComponent
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import find_release_by_digest
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.content.stored_sboms import DeclaredSbom
@@ -68,7 +68,7 @@ class ReleaseSbomCache:
         return domains
 
     def _find(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
-        supply_policy = AdmissionPolicy(self._state, wall_clock_ms())
+        supply_policy = SupplyPolicyEvaluator(self._state, wall_clock_ms())
         component, version, digest = installed
         release = find_release_by_digest(supply_policy, domain, component, digest, version)
         if release is None:

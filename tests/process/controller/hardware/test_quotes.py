@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
+from souverix.internal.v1.facts_pb2 import Existence
 
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_RULES, ReleasedPrograms
@@ -21,10 +22,9 @@ from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
 from controller.fleet.attestation.record import build_quarantine_request, decide_attestation, format_findings
 from controller.fleet.attestation.statement import StatementRejected
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
-from souverix.internal.v1.facts_pb2 import Existence
 from souverix.node.work.attestation import Attestations
 from souverix.node.work.tpm_quote import quote
 from souverix.tpm.connection import Command, Connection
@@ -121,7 +121,7 @@ class Machine:
         state, now_ms = self.controller.state, self.controller.replica.steady_clock.now_ms()
         challenge = Challenge(said.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1"))
         submission = verify_challenge_response(state, ROOT, challenge, said, Ed25519Verifier(), self.counters)
-        released = ReleasedPrograms(AdmissionPolicy(state, now_ms))
+        released = ReleasedPrograms(SupplyPolicyEvaluator(state, now_ms))
         decision = decide_attestation(state, submission, now_ms, CONTROLLER, released)
         return decision and decision.attestation
 
@@ -387,7 +387,7 @@ async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(
     policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
     await write(served, "domains/site", "site", attestation_policy=policy)
     await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
-    released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
+    released = ReleasedPrograms(SupplyPolicyEvaluator(served.state, 0))
     assert released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])
     await expect(served, rules=RULES)
     assert not released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])

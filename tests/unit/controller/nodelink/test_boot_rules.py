@@ -12,7 +12,7 @@ from controller.fleet.attestation.boot_rules import (
     ReleasedPrograms,
     appraise_boot,
 )
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.tpm.boot_log import replay
 from souverix.v1.artifact_pb2 import ArtifactSpec
 from souverix.v1.attestation_pb2 import BOOT_LOG_STATE_MISSING, MeasuredBoot
@@ -38,7 +38,7 @@ async def release(controller: Controller, name: str, *, is_unified: bool = False
 
 
 def appraise(controller: Controller, boot: MeasuredBoot, rule: str = KERNEL) -> BootVerdict:
-    policy = AdmissionPolicy(controller.state, controller.replica.steady_clock.now_ms())
+    policy = SupplyPolicyEvaluator(controller.state, controller.replica.steady_clock.now_ms())
     return appraise_boot(boot, {rule: ROOT}, ROOT, ReleasedPrograms(policy))
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.nodelink import admission
+from controller.nodelink import connect_queue
 from federation.events.aspects import EXISTENCE
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
@@ -68,8 +68,8 @@ async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: D
 
 
 async def test_silent_callers_do_not_block_reconnects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "MAX_SLOTS", 1)
-    monkeypatch.setattr(admission, "MAX_HOLD_S", 1e6)
+    monkeypatch.setattr(connect_queue, "MAX_SLOTS", 1)
+    monkeypatch.setattr(connect_queue, "MAX_HOLD_S", 1e6)
     async with Directory(tmp_path, max_replays=1).served() as served:
         for node in ("no-proof", "no-backlog", "n1"):
             await served.create_node(node)
@@ -84,11 +84,11 @@ async def test_silent_callers_do_not_block_reconnects(tmp_path: Path, monkeypatc
         assert await agent.hear("lock_released")
 
 
-async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(tmp_path: Path) -> None:
+async def test_node_that_leaves_its_relay_is_removed_from_the_connect_queue(tmp_path: Path) -> None:
     async with Directory(tmp_path, arrivals_per_s=0.1).served() as served:
         await link(served, "n1")
         await served.create_node("n2")
-        waiting = served.host.node_links.link_manager.admission
+        waiting = served.host.node_links.link_manager.connect_queue
         relay = ScriptedRelay(served)
         await relay.greet()
         await relay.request(0, hello=ScriptedAgent(served, "n2").hello(**PATIENT))

@@ -155,7 +155,7 @@ async def test_nodes_that_wait_to_connect_are_counted(directory: Directory) -> N
         agent = ScriptedAgent(controller, "n2")
         hello = agent.hello(backlog_reports=1, oldest_report=1, handshake_timeout={"seconds": 120})
         await agent.say(hello=hello)
-        await until(lambda: controller.host.node_links.link_manager.admission.waiting == 1)
+        await until(lambda: controller.host.node_links.link_manager.connect_queue.waiting == 1)
         assert (await listed(controller)).deferred_nodes == 1
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.fleet.state_view import timestamp
-from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, EXISTENCE, SUPPLY_POLICY
 from federation.events.identifiers import Aspect

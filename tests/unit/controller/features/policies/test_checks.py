@@ -21,7 +21,7 @@ from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
 from controller.fleet.desired.effective import effective_state, select_node_policies
-from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules import policy_checks

@@ -13,8 +13,8 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import add_labels, file_drifts
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.events.aspects import ARTIFACT, POLICY
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
@@ -85,7 +85,7 @@ async def test_changed_files_changed_labels_and_unreported_files_are_drift(zone:
     def impacts(configuration: dict[str, Any], **web: Any) -> list[str]:
         desired = node_pb2.DesiredState(components={"web": node_pb2.ComponentSpec(configuration=configuration)})
         actual = node_pb2.ActualState(components=[{"name": "web", "config_hash": "a", **web}])
-        found = file_drifts(AdmissionPolicy(zone.here.replica.state, 0), ZONE, NODE, desired, actual)
+        found = file_drifts(SupplyPolicyEvaluator(zone.here.replica.state, 0), ZONE, NODE, desired, actual)
         return [each.impact for _, each in found]
 
     assert impacts({}, version="1") == impacts(FILES, files={"label_names": ["rack"]}) == []

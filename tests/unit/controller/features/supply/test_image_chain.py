@@ -9,8 +9,8 @@ import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply import verifier
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import InstalledComponent, verify_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
 from souverix.v1 import artifact_pb2, payload_pb2, release_pb2, supply_chain_pb2
 from tests.images import Blobs
@@ -101,7 +101,7 @@ async def test_platform_listed_only_in_a_second_artifact_uses_that_artifacts_ver
     await create(root, signed(content(SIGNED, "amd64")), "a")
     await create(root, signed(arm64 := content(digest, "arm64")), "b")
     installed = InstalledComponent("web", "2.0", arm64.image_id)
-    found, _ = verify_component(AdmissionPolicy(root.state, 0), "global", installed)
+    found, _ = verify_component(SupplyPolicyEvaluator(root.state, 0), "global", installed)
     assert supply_chain_pb2.ComponentVerdict.Name(found) == f"COMPONENT_VERDICT_{verdict}"
 
 

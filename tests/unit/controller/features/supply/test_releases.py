@@ -10,8 +10,8 @@ import pytest
 
 from controller.app import FEATURES
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import build_platform_list
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, find_release_by_digest
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, EXISTENCE, INVENTORY, NODE_SPEC, RELEASE_CLAIM
 from federation.events.identifiers import Key
@@ -253,10 +253,10 @@ async def test_node_gets_the_content_for_its_platform_or_an_error(top: Controlle
         assert sent(top, node, "za").payload_digest == digest
     assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(top, "odd")
     assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest
-    found = find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", C)
+    found = find_release_by_digest(SupplyPolicyEvaluator(top.state, 0), "za", "app", C)
     assert found is not None
     assert (found.artifact, found.installed_digest) == (name_of("global/app"), C)
-    assert find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", spec.digest) is None
+    assert find_release_by_digest(SupplyPolicyEvaluator(top.state, 0), "za", "app", spec.digest) is None
 
 
 async def test_platform_list_must_match_the_digest(top: Controller) -> None:

@@ -10,7 +10,7 @@ from controller.fleet.assignment.desired_state import DesiredStates, MaintainedS
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
 from controller.fleet.revisions.edits import write_policy
-from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.codec import ASPECTS
 from souverix.agent.v1 import action_pb2

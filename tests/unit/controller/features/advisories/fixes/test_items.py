@@ -14,7 +14,7 @@ from controller.features.alerts.announcements import Announcements
 from controller.features.attention.feed import AttentionFeed
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.assignment.record import read_assignment
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.events.aspects import INVENTORY
 from souverix.console.pages.attention import next_step_link
 from souverix.internal.v1 import receivers_pb2
@@ -128,7 +128,7 @@ async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
     await create_policy(root, "zone/fix-web", "3", tags=["trial"])
     await create_policy(root, "global/web", "1", tags=["shop"], enforced=enforced, strategy={"max_unavailable": 1})
 
-    commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), home)
+    commands = FixCommands(root.state, SupplyPolicyEvaluator(root.state, 0), home)
 
     assert shlex.join(commands.suggest_command(Fix("zone", "web", "2"), ["n1"])) == expected
 
@@ -150,7 +150,7 @@ async def test_no_zone_patch_replaces_a_later_inherited_version(
     await create_policy(root, "global/web", "1")
     await create_policy(root, "global/trial", "3", tags=["trial"], **trial)
 
-    commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), "zone")
+    commands = FixCommands(root.state, SupplyPolicyEvaluator(root.state, 0), "zone")
 
     assert shlex.join(commands.suggest_command(Fix("zone", "web", "2"), ["n1"])[:3]) == expected
 

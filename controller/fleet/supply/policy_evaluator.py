@@ -1,4 +1,4 @@
-"""The admission policy, which allows a version to be deployed only if it has a verified artifact.
+"""The supply policy, which allows a version to be deployed only if it has a verified artifact.
 
 The check reads only replicated state: an artifact in the domain or an ancestor, the artifact's verdict, and the trust
 policy behind that verdict. Any controller can therefore evaluate it synchronously, even while disconnected.
@@ -142,8 +142,8 @@ class Coverage(NamedTuple):
 CoveringArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
 
 
-class AdmissionPolicy:
-    """Evaluates the admission policy. Results are cached, so create a new instance for each decision or pass."""
+class SupplyPolicyEvaluator:
+    """Evaluates the supply policy. Results are cached, so create a new instance for each decision or pass."""
 
     def __init__(self, state_view: StateView, now_ms: int) -> None:
         self.state_view = state_view

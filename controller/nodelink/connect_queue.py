@@ -59,7 +59,7 @@ class ReconnectStage(enum.IntEnum):
     HELLO = enum.auto()
 
 
-class AdmissionSlots:
+class ConnectSlots:
     """Grants slots by stage priority, and in FIFO order within a stage."""
 
     def __init__(self) -> None:
@@ -122,15 +122,15 @@ class _RateLimit:
                 await asyncio.sleep(self._tokens.wait_s(now_s))
 
 
-class AdmissionQueue:
+class ConnectQueue:
     """Queues the nodes that are connecting to this replica.
 
-    `behind_per_s` optionally limits the admission rate of nodes that have a report backlog, and `in_sync_per_s` limits
+    `behind_per_s` optionally limits the connect rate of nodes that have a report backlog, and `in_sync_per_s` limits
     the rate of all other nodes.
     """
 
     def __init__(self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None) -> None:
-        self.slots = AdmissionSlots()
+        self.slots = ConnectSlots()
         self._links = links
         self._backlog_limiter = _RateLimit(behind_per_s) if behind_per_s else None
         self._in_sync_limiter = _RateLimit(in_sync_per_s) if in_sync_per_s else None
@@ -187,7 +187,7 @@ class AdmissionQueue:
     def _busy_error(self, node: str, limiter: _RateLimit | None) -> ConnectionRejected:
         """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
         offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiter_timeouts) + 1)
-        admissions_per_s = RECONNECTS_PER_S if limiter is None else min(limiter.per_s, RECONNECTS_PER_S)
-        retry_s = MIN_RETRY_S + random.random() * offline_count / admissions_per_s  # noqa: S311 jitter only
+        connects_per_s = RECONNECTS_PER_S if limiter is None else min(limiter.per_s, RECONNECTS_PER_S)
+        retry_s = MIN_RETRY_S + random.random() * offline_count / connects_per_s  # noqa: S311 jitter only
         message = f"too many nodes are reconnecting; node {node} can retry in {retry_s:.1f} s"
         return ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, retry_s)

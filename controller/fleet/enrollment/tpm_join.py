@@ -89,8 +89,8 @@ class TpmApplicant(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class TpmAdmissionContext:
-    """The controller settings and local state that a TPM admission decision depends on."""
+class TpmJoinContext:
+    """The controller settings and local state that a TPM join decision depends on."""
 
     domain: str
     revocations: Revocations
@@ -103,7 +103,7 @@ class TpmAdmissionContext:
     was_seen_since: Callable[[str, int, Sequence[str]], bool]
 
 
-class TpmAdmissionDecision(NamedTuple):
+class TpmJoinDecision(NamedTuple):
     """The records to write for a TPM's enrollment request."""
 
     #: The enrollment record, PENDING or ISSUED. The caller adds the certificate to a newly issued record.
@@ -118,12 +118,10 @@ class TpmAdmissionDecision(NamedTuple):
     token: tokens.Record | None
 
 
-class TpmAdmission:
+class TpmJoinEvaluator:
     """Evaluates one TPM enrollment request. Both construction and evaluation can raise `EnrollmentRejected`."""
 
-    def __init__(
-        self, state_view: StateView, context: TpmAdmissionContext, applicant: TpmApplicant, now_ms: int
-    ) -> None:
+    def __init__(self, state_view: StateView, context: TpmJoinContext, applicant: TpmApplicant, now_ms: int) -> None:
         self._state_view, self._context, self._applicant, self._now_ms = (state_view, context, applicant, now_ms)
         self._allowlist_entries = {
             key: entry for key in applicant.manufacturers if (entry := find_listing(state_view, context.domain, key))
@@ -161,8 +159,8 @@ class TpmAdmission:
         self._case = self._find_case()
         self._unfinished_request = self._find_unfinished_request()
 
-    def decide(self) -> TpmAdmissionDecision:
-        """Runs the admission checks and returns the records to write."""
+    def decide(self) -> TpmJoinDecision:
+        """Runs the join checks and returns the records to write."""
         self._check_in_service()
         self._check_not_revoked()
         self._check_name_still_free()
@@ -186,7 +184,7 @@ class TpmAdmission:
         # Do not merge the node specs from the allowlist and the token: their combined tags could select a policy that
         # neither author may read.
         node_spec = listing.node_spec if listing else record.node_spec
-        return TpmAdmissionDecision(record, self._domain, node_spec, binding, token)
+        return TpmJoinDecision(record, self._domain, node_spec, binding, token)
 
     def _validate_token(self) -> tokens.Record | None:
         """Returns the presented token's record, or None if there is no token or this TPM has already used it."""

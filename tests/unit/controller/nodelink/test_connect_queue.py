@@ -1,4 +1,4 @@
-"""Tests ordering and slot usage in admission control for reconnecting nodes."""
+"""Tests ordering and slot usage in the connect queue control for reconnecting nodes."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from datetime import timedelta
 import pytest
 
 from controller.fleet.connectivity.timing import RECONNECTS_PER_S, LinkTiming
-from controller.nodelink import admission as admission_module
-from controller.nodelink.admission import (
+from controller.nodelink import connect_queue as connect_queue_module
+from controller.nodelink.connect_queue import (
     GRANTS_PER_ITERATION,
     MAX_HOLD_S,
     MAX_SLOTS,
     MIN_RETRY_S,
     STORM_PER_S,
-    AdmissionQueue,
-    AdmissionSlots,
+    ConnectQueue,
+    ConnectSlots,
     ReconnectStage,
 )
 from controller.nodelink.handshake import ConnectionRejected
@@ -29,29 +29,29 @@ from tools.lab.waiting import until
 class Step:
     """Takes a place, and keeps it until it is told to end."""
 
-    def __init__(self, places: AdmissionSlots, stage: ReconnectStage, begun: list[Step]) -> None:
+    def __init__(self, places: ConnectSlots, stage: ReconnectStage, begun: list[Step]) -> None:
         self.end = asyncio.Event()
         self.task = asyncio.create_task(self._run(places, stage, begun))
 
-    async def _run(self, places: AdmissionSlots, stage: ReconnectStage, begun: list[Step]) -> None:
+    async def _run(self, places: ConnectSlots, stage: ReconnectStage, begun: list[Step]) -> None:
         async with places.acquire(stage):
             begun.append(self)
             await self.end.wait()
 
 
-async def occupy(places: AdmissionSlots) -> list[Step]:
+async def occupy(places: ConnectSlots) -> list[Step]:
     begun: list[Step] = []
     steps = [Step(places, ReconnectStage.REPLAY, begun) for _ in range(MAX_SLOTS)]
     await until(lambda: len(begun) == MAX_SLOTS)
     return steps
 
 
-def admission_of(nodes: int = 0, behind_per_s: float | None = None) -> AdmissionQueue:
-    return AdmissionQueue(Links(10_000, LinkTiming(nodes, 2.5, 250.0, 5.0)), behind_per_s, None)
+def connect_queue_of(nodes: int = 0, behind_per_s: float | None = None) -> ConnectQueue:
+    return ConnectQueue(Links(10_000, LinkTiming(nodes, 2.5, 250.0, 5.0)), behind_per_s, None)
 
 
 def hello(
-    admission: AdmissionQueue,
+    connect_queue: ConnectQueue,
     node: str,
     caller: str = "",
     *,
@@ -62,17 +62,17 @@ def hello(
     timeout = None if timeout_s is None else timedelta(seconds=timeout_s)
     frame = nodelink_pb2.AgentHello(node=node, handshake_timeout=timeout)
     frame.clock.FromMilliseconds(int((time.time() - age_s) * 1000))
-    return asyncio.create_task(admission.admit(frame, caller, is_behind=is_behind))
+    return asyncio.create_task(connect_queue.admit(frame, caller, is_behind=is_behind))
 
 
 @pytest.fixture
 def held_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission_module, "MAX_HOLD_S", 1e6)
+    monkeypatch.setattr(connect_queue_module, "MAX_HOLD_S", 1e6)
 
 
 @pytest.mark.usefixtures("held_for_ever")
 async def test_later_stages_have_priority_and_each_stage_is_fifo() -> None:
-    places, begun = AdmissionSlots(), list[Step]()
+    places, begun = ConnectSlots(), list[Step]()
     holders = await occupy(places)
     stages = (ReconnectStage.HELLO, ReconnectStage.PROOF, ReconnectStage.HELLO, ReconnectStage.REPLAY)
     steps = [Step(places, stage, begun) for stage in stages]
@@ -83,7 +83,7 @@ async def test_later_stages_have_priority_and_each_stage_is_fifo() -> None:
 
 
 async def test_admission_yields_to_other_work_every_few_steps() -> None:
-    places, begun = AdmissionSlots(), list[Step]()
+    places, begun = ConnectSlots(), list[Step]()
     steps = [Step(places, ReconnectStage.HELLO, begun) for _ in range(MAX_SLOTS)]
     while (before := len(begun)) < len(steps):
         await asyncio.sleep(0)
@@ -91,7 +91,7 @@ async def test_admission_yields_to_other_work_every_few_steps() -> None:
 
 
 async def test_steps_waiting_for_their_nodes_release_their_slots() -> None:
-    places, begun = AdmissionSlots(), list[Step]()
+    places, begun = ConnectSlots(), list[Step]()
     began_s = asyncio.get_running_loop().time()
     holders = await occupy(places)
     step = Step(places, ReconnectStage.HELLO, begun)
@@ -102,35 +102,35 @@ async def test_steps_waiting_for_their_nodes_release_their_slots() -> None:
 
 @pytest.mark.usefixtures("held_for_ever")
 async def test_disconnected_callers_use_no_slot() -> None:
-    admission = admission_of()
-    holders = await occupy(admission.slots)
-    *left, last = (hello(admission, f"n{number}") for number in range(300))
-    await until(lambda: admission.waiting == 300)
+    connect_queue = connect_queue_of()
+    holders = await occupy(connect_queue.slots)
+    *left, last = (hello(connect_queue, f"n{number}") for number in range(300))
+    await until(lambda: connect_queue.waiting == 300)
     for task in left:
         task.cancel()
     holders[0].task.cancel()
     await last
-    assert admission.waiting == 0
+    assert connect_queue.waiting == 0
 
 
 @pytest.mark.usefixtures("held_for_ever")
 async def test_caller_can_replace_only_its_own_hello() -> None:
-    admission = admission_of()
-    holders = await occupy(admission.slots)
-    own, first, second = (hello(admission, "n1", by) for by in ("node:n1", "relay:r", "relay:r"))
+    connect_queue = connect_queue_of()
+    holders = await occupy(connect_queue.slots)
+    own, first, second = (hello(connect_queue, "n1", by) for by in ("node:n1", "relay:r", "relay:r"))
     with pytest.raises(ConnectionRejected):
         await first
-    assert admission.waiting == 2
+    assert connect_queue.waiting == 2
     holders[0].end.set()
     await asyncio.gather(own, second)
 
 
 @pytest.mark.usefixtures("held_for_ever")
 async def test_agent_with_a_short_timeout_is_answered_in_time() -> None:
-    admission = admission_of(nodes=10_000)
-    holders = await occupy(admission.slots)
-    patient = hello(admission, "patient")
-    hasty = [hello(admission, f"n{number}", timeout_s=5) for number in range(100)]
+    connect_queue = connect_queue_of(nodes=10_000)
+    holders = await occupy(connect_queue.slots)
+    patient = hello(connect_queue, "patient")
+    hasty = [hello(connect_queue, f"n{number}", timeout_s=5) for number in range(100)]
     async with asyncio.timeout(5):
         refusals = await asyncio.gather(*hasty, return_exceptions=True)
     busy = [each for each in refusals if isinstance(each, ConnectionRejected)]
@@ -143,27 +143,27 @@ async def test_agent_with_a_short_timeout_is_answered_in_time() -> None:
 
 
 async def test_nearly_timed_out_hello_is_skipped_only_during_a_reconnect_storm() -> None:
-    admission = admission_of()
-    await hello(admission, "clock-behind", timeout_s=5, age_s=3.0)
-    storm = [hello(admission, f"n{number}") for number in range(10 * STORM_PER_S)]
-    late = hello(admission, "late", timeout_s=5, age_s=3.0)
-    storm.append(hello(admission, "patient", age_s=3.0))
-    storm.append(hello(admission, "clock-wrong", timeout_s=5, age_s=3600.0))
+    connect_queue = connect_queue_of()
+    await hello(connect_queue, "clock-behind", timeout_s=5, age_s=3.0)
+    storm = [hello(connect_queue, f"n{number}") for number in range(10 * STORM_PER_S)]
+    late = hello(connect_queue, "late", timeout_s=5, age_s=3.0)
+    storm.append(hello(connect_queue, "patient", age_s=3.0))
+    storm.append(hello(connect_queue, "clock-wrong", timeout_s=5, age_s=3600.0))
     with pytest.raises(ConnectionRejected):
         await late
     await asyncio.gather(*storm)
 
 
 async def test_hellos_beyond_the_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission_module, "MAX_WAITING", 2)
-    admission = admission_of()
-    hellos = [hello(admission, f"n{number}") for number in range(3)]
+    monkeypatch.setattr(connect_queue_module, "MAX_WAITING", 2)
+    connect_queue = connect_queue_of()
+    hellos = [hello(connect_queue, f"n{number}") for number in range(3)]
     answers = await asyncio.gather(*hellos, return_exceptions=True)
     assert [isinstance(each, ConnectionRejected) for each in answers] == [False, False, True]
 
 
 async def test_backlog_rate_limit_delays_only_nodes_with_a_backlog() -> None:
-    admission = admission_of(behind_per_s=0.1)
-    first, second = (hello(admission, node, is_behind=True) for node in ("n1", "n2"))
-    await asyncio.gather(first, *(hello(admission, f"in-sync-{number}") for number in range(50)))
+    connect_queue = connect_queue_of(behind_per_s=0.1)
+    first, second = (hello(connect_queue, node, is_behind=True) for node in ("n1", "n2"))
+    await asyncio.gather(first, *(hello(connect_queue, f"in-sync-{number}") for number in range(50)))
     assert not second.done()
