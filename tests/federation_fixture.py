@@ -8,14 +8,14 @@ from typing import Any, TypeVar
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
-from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_SUCCESSION, STREAM_SEALED
+from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_KEY_ROTATION, STREAM_SEALED
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
 from federation.events.incarnations import choose_restored_incarnation
 from federation.rules.restrictions import KnownInvalidations
-from federation.rules.root_succession import genesis_message, sign_succession
+from federation.rules.root_key_rotation import genesis_message, sign_rotation
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
@@ -96,7 +96,7 @@ class MemoryController:
         domain: str,
         root_signer: Ed25519Signer,
         incarnation: str = "1",
-        root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
+        root_chain: Sequence[signing_key_pb2.RootKeyRotation] = (),
     ) -> None:
         self.signer = Ed25519Signer.generate()
         self.identity = Identity(name, domain, incarnation)
@@ -197,11 +197,11 @@ class MemoryController:
         """Replaces the root key. `old` is the present one, by default the first."""
         roots = self.state.keys.roots
         old = old or self.root_signer
-        self.state_succession(sign_succession(roots.successions, roots.genesis_hash, old, new))
+        self.state_rotation(sign_rotation(roots.rotations, roots.genesis_hash, old, new))
 
-    def state_succession(self, succession: signing_key_pb2.RootSuccession, domain: str = ROOT) -> None:
-        """Writes successions of the root key, without checking them."""
-        self.submit(lambda p: p.write(domain, f"domains/{domain}", ROOT_SUCCESSION, succession, principal="user:test"))
+    def state_rotation(self, rotation: signing_key_pb2.RootKeyRotation, domain: str = ROOT) -> None:
+        """Writes rotations of the root key, without checking them."""
+        self.submit(lambda p: p.write(domain, f"domains/{domain}", ROOT_KEY_ROTATION, rotation, principal="user:test"))
 
     def grant_next_key(self, owner: MemoryController, key: Ed25519Signer) -> None:
         """Grants a key for a planned change. The root controller grants its own key with the root key."""

@@ -171,7 +171,7 @@ def contents(state: FederationState) -> dict[str, object]:
             for grant in state.keys.grants()
             if state.keys.is_retired(grant.controller, grant.domain, grant.key_id)
         ),
-        "roots": [s.SerializeToString() for s in state.keys.roots.successions],
+        "roots": [s.SerializeToString() for s in state.keys.roots.rotations],
         "genesis": state.keys.roots.genesis_hash,
         "knows": state.validity.discovered,
         "ranges": state.timestamp_caps.ranges,

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 from souverix.trust.evidence.envelopes import read_envelope
-from souverix.trust.evidence.pins import SUCCESSION_TYPE
+from souverix.trust.evidence.pins import ROTATION_TYPE
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
 from souverix.trust.keys import new_tls_key, to_pem
 
@@ -67,10 +67,10 @@ def pins(*sections: str, name: str = "plant", **settings: object) -> str:
     return "".join((*lines, *sections))
 
 
-def succession(text: str, signers: Sequence[Signer]) -> bytes:
+def rotation(text: str, signers: Sequence[Signer]) -> bytes:
     """Returns pins with the signatures of some signers."""
     document = b""
     for signer in signers:
         others = read_envelope(document).signatures if document else ()
-        document = sign_envelope(SUCCESSION_TYPE, text.encode(), signer.key, others)
+        document = sign_envelope(ROTATION_TYPE, text.encode(), signer.key, others)
     return document

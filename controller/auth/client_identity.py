@@ -534,7 +534,7 @@ def build_trust_bundle(state_view: StateView, credentials: Credentials) -> Trust
         )
     if (root_trust := read_root_trust(state_view, domain)) is not None:
         bundle.roots.extend(root_trust.fact.roots)
-        bundle.successions.extend(root_trust.fact.successions)
+        bundle.rotations.extend(root_trust.fact.rotations)
     return bundle
 
 

@@ -6,12 +6,13 @@ from pathlib import Path
 from typing import BinaryIO
 
 import click
+from souverix.internal.v1.facts_pb2 import Genesis
 
 from controller.pki.signing import Ed25519Signer, check_public_key
 from controller.replica.genesis import create_genesis, create_later_genesis
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.rules.root_succession import InvalidRootChain, RootChain
+from federation.rules.root_key_rotation import InvalidRootChain, RootChain
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
@@ -19,7 +20,6 @@ from souverix.formats.bundle.root_chain import (
     read_chain,
     read_genesis,
 )
-from souverix.internal.v1.facts_pb2 import Genesis
 from souverix.pkcs11.keys import as_signing_key, open_key, read_key_argument
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri
@@ -104,12 +104,12 @@ def load_root_key(argument: str, passphrase: bytes | None = None) -> Ed25519Sign
 def _grant_next_key(root: Ed25519Signer, public_key: bytes, previous_file: Path, chain_file: Path | None) -> Genesis:
     check_public_key("--grant", public_key)
     previous = read_genesis(read_bounded(previous_file, MAX_GENESIS_BYTES))
-    successions = previous.successions
+    rotations = previous.rotations
     if chain_file is not None:
-        successions = read_chain(read_bounded(chain_file, MAX_CHAIN_BYTES)).successions
-    roots = RootChain(Ed25519Verifier(), root.public_key, successions)
+        rotations = read_chain(read_bounded(chain_file, MAX_CHAIN_BYTES)).rotations
+    roots = RootChain(Ed25519Verifier(), root.public_key, rotations)
     if roots.current != root.public_key or not roots.is_genesis_valid(previous):
         raise InvalidRootFile(
             f"--root-key is not the current root key of {previous_file}; after a rotation, pass --chain"
         )
-    return create_later_genesis(root, public_key, [previous], wall_clock_ms(), successions, revokes_former_keys=False)
+    return create_later_genesis(root, public_key, [previous], wall_clock_ms(), rotations, revokes_former_keys=False)

@@ -213,7 +213,7 @@ def verify_grant(
     """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRejected`."""
     try:
         pinned_roots = PinnedRoots.from_token(token)
-        roots = pinned_roots.select_trusted([parse_der(der) for der in grant.roots], grant.successions)
+        roots = pinned_roots.select_trusted([parse_der(der) for der in grant.roots], grant.rotations)
         chain = [parse_der(der) for der in grant.certificates[:-1]]
         ca = IssuingCa.from_chain(key, chain, roots, utc_now())
     except TrustError as error:

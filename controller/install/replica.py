@@ -185,7 +185,7 @@ def check_origin(ca: IssuingCa, files: dict[str, bytes], token: Token) -> None:
     """Raises `JoinRejected` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
     pinned_roots = PinnedRoots.from_token(token)
-    pinned_roots.select_trusted(ca.certificates[-1:], bundle.successions)
+    pinned_roots.select_trusted(ca.certificates[-1:], bundle.rotations)
     if not pinned_roots.cas.accepts(get_ca_refs(ca.certificates)):
         raise JoinRejected("the join response contains a CA that has been replaced")
 

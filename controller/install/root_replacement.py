@@ -15,6 +15,7 @@ from typing import BinaryIO
 
 import click
 from cryptography import x509
+from souverix.internal.v1.facts_pb2 import Genesis, RootReplacement
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.backup.restoring import RestoreRejected
@@ -29,10 +30,9 @@ from controller.replica.genesis import create_later_genesis
 from controller.replica.root_replacement import FORMER_STORAGE_KEY_PREFIX, REPLACEMENT_ENTRY, read_replacement
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.events.incarnations import get_preceding_incarnation
-from federation.rules.root_succession import InvalidRootChain, RootChain
+from federation.rules.root_key_rotation import InvalidRootChain, RootChain
 from souverix.diagnosis.service import Service
 from souverix.formats.bundle.root_chain import MAX_GENESIS_BYTES, InvalidRootFile, read_chain, read_genesis
-from souverix.internal.v1.facts_pb2 import Genesis, RootReplacement
 from souverix.pkcs11.keys import ensure_ca_key, read_ca_key
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import KeyUri, is_uri
@@ -44,7 +44,7 @@ from souverix.trust.generations import next_generation
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier, TlsKey, new_tls_key, to_pem
 from souverix.v1.backup_pb2 import Backup
-from souverix.v1.signing_key_pb2 import RootSuccession
+from souverix.v1.signing_key_pb2 import RootKeyRotation
 
 #: The files beside the offline keys that record what they signed last. A second replacement from the same backup must
 #: outrank the first, even if the clock is wrong.
@@ -79,9 +79,7 @@ class KeyReplacement:
         passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
         self._config, self._ca_dir = config, ca_dir
         self._root_key_file, self._root_key = root_key, load_root_key(str(root_key), passphrase)
-        self._successions: Sequence[RootSuccession] = (
-            read_chain(root_chain.read_bytes()).successions if root_chain else ()
-        )
+        self._rotations: Sequence[RootKeyRotation] = read_chain(root_chain.read_bytes()).rotations if root_chain else ()
         self._root_ca: IssuingCa | None = None
         self._passphrase: bytes | None = None
         if config.tls is not None:
@@ -130,12 +128,12 @@ class KeyReplacement:
         record, previous = self._root_key_file.with_name(LAST_GENESIS_FILE), list(known)
         with suppress(FileNotFoundError):
             previous.append(read_genesis(record.read_bytes()))
-        successions = max(self._successions, *(each.successions for each in previous), key=len)
+        rotations = max(self._rotations, *(each.rotations for each in previous), key=len)
         genesis = create_later_genesis(
-            self._root_key, public_key, previous, wall_clock_ms(), successions, revokes_former_keys=True
+            self._root_key, public_key, previous, wall_clock_ms(), rotations, revokes_former_keys=True
         )
         with suppress(InvalidRootChain):
-            roots = RootChain(Ed25519Verifier(), self._root_key.public_key, successions)
+            roots = RootChain(Ed25519Verifier(), self._root_key.public_key, rotations)
             if roots.is_genesis_valid(previous[0]) and roots.is_genesis_valid(genesis):
                 write_file(record, genesis.SerializeToString(), private=False)
                 return genesis

@@ -1,7 +1,7 @@
 """Pushes desired state to nodes without a command: edits, rollout steps and drift repairs.
 
 A node receives its desired state when its session is unlocked and whenever that state changes.
-`controller/fleet/assignment/desired_state.py` builds the content. Key successions are sent along with it.
+`controller/fleet/assignment/desired_state.py` builds the content. Key rotations are sent along with it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
-from controller.fleet.supply.pin_successions import collect_pin_successions
+from controller.fleet.supply.pin_rotations import collect_pin_rotations
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.permits import PermitKeeper
@@ -112,7 +112,7 @@ class DriftCorrector:
                     with self._nodes.attempt(node):
                         node_link, requeue_s = self._links.get(node), None
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
-                            self._send_successions(node_link)
+                            self._send_rotations(node_link)
                             now_ms = self._replica.steady_clock.now_ms()
                             target = self._desired_states.maintained_state(node_link.domain, node, now_ms)
                             config = target.apply
@@ -159,13 +159,13 @@ class DriftCorrector:
             # The commit of a permit has queued the node again.
             link.awaits_desired_state = permit != earlier_permit
 
-    def _send_successions(self, link: Link) -> None:
-        """Sends the signing key successions unless the node already has them. Call this before sending any release."""
-        if link.pin_successions is not None:
-            successions, digest = collect_pin_successions(self._replica.state, link.domain)
-            if digest != link.pin_successions:
-                link.pin_successions = digest
-                link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
+    def _send_rotations(self, link: Link) -> None:
+        """Sends the signing key rotations unless the node already has them. Call this before sending any release."""
+        if link.pin_rotations is not None:
+            rotations, digest = collect_pin_rotations(self._replica.state, link.domain)
+            if digest != link.pin_rotations:
+                link.pin_rotations = digest
+                link.send(nodelink_pb2.ConnectResponse(pin_rotations=rotations))
 
     def _read_applied_specs(self, link: Link) -> int:
         """Returns a hash of the specs that a node reports as applied."""

@@ -139,8 +139,8 @@ class Link:
         self.backlog_reports = 0
         #: Digest of the agent's desired state. Empty if the agent has none, or None if the digest is unknown.
         self.desired_state: bytes | None = b""
-        #: Digest of the agent's key successions, or None if the agent does not support them.
-        self.pin_successions: bytes | None = None
+        #: Digest of the agent's key rotations, or None if the agent does not support them.
+        self.pin_rotations: bytes | None = None
         #: The serialized `upcoming` message last sent to the agent, or None if the agent does not support it.
         self.upcoming: bytes | None = None
         #: True if resolving the desired version requires the component or platform from the node's next report.
@@ -219,14 +219,14 @@ class Link:
         return self.next_connection_s() is not None
 
     def record_agent_state(self, hello: nodelink_pb2.AgentHello) -> None:
-        """Records which commands, desired state and key successions the agent has, so that they are not resent."""
+        """Records which commands, desired state and key rotations the agent has, so that they are not resent."""
         command_ids = hello.held_commands[:MAX_HELD_COMMANDS]
         self.held_commands = frozenset(command_id[:MAX_ID_LENGTH] for command_id in command_ids)
         digest = hello.desired_state_digest[:MAX_ID_LENGTH]
         self.desired_state = (digest or None) if hello.has_desired_state else b""
         self.upcoming = b"" if hello.supports_upcoming else None
-        if hello.HasField("pin_successions_digest"):
-            self.pin_successions = hello.pin_successions_digest[:MAX_ID_LENGTH]
+        if hello.HasField("pin_rotations_digest"):
+            self.pin_rotations = hello.pin_rotations_digest[:MAX_ID_LENGTH]
 
     def send(self, frame: nodelink_pb2.ConnectResponse) -> bool:
         """Queues a frame. Returns False if the link is closed. Overflowing the outbox also closes the link."""

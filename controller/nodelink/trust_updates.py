@@ -9,7 +9,7 @@ from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.scheduling.sliced_scan import SLICE_SIZE
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.succession import is_bundle_installed
+from souverix.trust.root_ca_rotation import is_bundle_installed
 from souverix.v1.trust_pb2 import TrustBundle
 
 #: Rate limit for trust updates. Each updated agent reconnects, and may renew its certificate first.

@@ -102,8 +102,8 @@ class Issuer:
         rollback.
         """
         root, bundle = self.current_ca().certificates[-1], self._authenticator.trust_bundle()
-        if bundle is not None and bundle.successions and bundle.successions[-1].previous in bundle.roots:
-            root = parse_der(bundle.successions[-1].previous)
+        if bundle is not None and bundle.rotations and bundle.rotations[-1].previous in bundle.roots:
+            root = parse_der(bundle.rotations[-1].previous)
         return fingerprint(root)
 
     @property

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig, TrustSection
-from federation.events.aspects import GENESIS, ROOT_SUCCESSION
+from federation.events.aspects import GENESIS, ROOT_KEY_ROTATION
 from federation.events.identifiers import Key
-from federation.rules.root_succession import ROOT_UNKNOWN, root_keys_in_chain
+from federation.rules.root_key_rotation import ROOT_UNKNOWN, root_keys_in_chain
 from federation.state.state import FederationState
 from souverix.formats.bundle.root_chain import InvalidRootFile, read_chain
 from souverix.v1 import signing_key_pb2
@@ -18,13 +18,13 @@ _ADVICE = (
 )
 
 
-def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession, ...]:
-    """Returns the root key successions in `trust.root_chain`, if it is set. Raises `ConfigError`."""
+def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootKeyRotation, ...]:
+    """Returns the root key rotations in `trust.root_chain`, if it is set. Raises `ConfigError`."""
     path = trust.root_chain
     if not path:
         return ()
     try:
-        chain = read_chain(Path(path).read_bytes()).successions
+        chain = read_chain(Path(path).read_bytes()).rotations
     except OSError as error:
         raise ConfigError(f"failed to read trust.root_chain {path}: {error.strerror}") from error
     except InvalidRootFile as error:
@@ -48,8 +48,8 @@ def check_roots(state: FederationState, config: ControllerConfig) -> None:
                 f"trust.root_public_key did not sign the genesis record in this controller's event log; {_ADVICE}"
             )
         return
-    succession = state.winner(succession_key(path[0]))
-    if succession is not None and state.keys.roots.rejection_reason(succession.body()) is not None:
+    rotation = state.winner(rotation_key(path[0]))
+    if rotation is not None and state.keys.roots.rejection_reason(rotation.body()) is not None:
         raise ConfigError(
             "trust.root_chain conflicts with the root keys in the event log, so one of them was "
             "signed with a compromised root key. Determine which is genuine before starting this "
@@ -62,6 +62,6 @@ def is_genesis_waiting(state: FederationState) -> bool:
     return any(state.streams[stream].waiting_reason == ROOT_UNKNOWN for stream in state.blocked)
 
 
-def succession_key(root_domain: str) -> Key[signing_key_pb2.RootSuccession]:
-    """Returns the key of the record that contains the latest root key succession."""
-    return Key(root_domain, f"domains/{root_domain}", ROOT_SUCCESSION)
+def rotation_key(root_domain: str) -> Key[signing_key_pb2.RootKeyRotation]:
+    """Returns the key of the record that contains the latest root key rotation."""
+    return Key(root_domain, f"domains/{root_domain}", ROOT_KEY_ROTATION)

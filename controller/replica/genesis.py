@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from controller.pki.signing import Ed25519Signer
 from federation.events.chain import compute_key_id
 from federation.events.incarnations import FIRST_INCARNATION, choose_generation
-from federation.rules.root_succession import RootSigner, genesis_message, list_genesis_hashes
+from federation.rules.root_key_rotation import RootSigner, genesis_message, list_genesis_hashes
 from federation.writes.domains import FIRST_TERM
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, signing_key_pb2
@@ -43,7 +43,7 @@ def create_later_genesis(
     public_key: bytes,
     previous: Sequence[facts_pb2.Genesis],
     wall_ms: int,
-    successions: Sequence[signing_key_pb2.RootSuccession] = (),
+    rotations: Sequence[signing_key_pb2.RootKeyRotation] = (),
     *,
     revokes_former_keys: bool,
 ) -> facts_pb2.Genesis:
@@ -54,7 +54,7 @@ def create_later_genesis(
         public_key: The controller's new raw public key.
         previous: At least one earlier genesis. The new generation is higher than theirs, even if the clock is wrong.
         wall_ms: The current time, in milliseconds since the epoch.
-        successions: The chain that leads to `root`, if the root key has been rotated.
+        rotations: The chain that leads to `root`, if the root key has been rotated.
         revokes_former_keys: True for a replacement, and False for a planned key change.
     """
     latest = max(previous, key=lambda each: (each.key.first_incarnation, len(each.previous_hashes)))
@@ -69,7 +69,7 @@ def create_later_genesis(
             public_key=public_key,
         ),
         previous_hashes=list(dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))),
-        successions=successions,
+        rotations=rotations,
         revokes_former_keys=revokes_former_keys,
     )
     if revokes_former_keys:

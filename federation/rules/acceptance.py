@@ -19,7 +19,7 @@ from federation.events.aspects import (
     GENESIS,
     KEY_GRANT,
     KEY_RETIREMENT,
-    ROOT_SUCCESSION,
+    ROOT_KEY_ROTATION,
     RUN_DECISION,
     STREAM_SEALED,
     TIMESTAMP_CAP,
@@ -35,7 +35,7 @@ from federation.events.incarnations import (
 )
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing
-from federation.rules.root_succession import ROOT_UNKNOWN
+from federation.rules.root_key_rotation import ROOT_UNKNOWN
 from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
 
@@ -192,8 +192,8 @@ def check_event(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyR
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_RETIREMENT:
         reason = _check_key_retirement(stream, write.body(), seal, keys)
-    elif write.aspect == ROOT_SUCCESSION:
-        reason = _check_root_succession(stream, write.body(), keys, table)
+    elif write.aspect == ROOT_KEY_ROTATION:
+        reason = _check_root_key_rotation(stream, write.body(), keys, table)
     if reason or table.is_term_known(stream.domain, write.term):
         return reason
     # Nobody can repeat a lost transfer in a retired domain.
@@ -289,8 +289,8 @@ def _check_key_retirement(stream: StreamId, body: facts_pb2.KeyRetirement, seal:
     return "" if body.key_id in replaced else KEY_NOT_VALID
 
 
-def _check_root_succession(
-    stream: StreamId, body: signing_key_pb2.RootSuccession, keys: KeyRing, table: AuthorityTable
+def _check_root_key_rotation(
+    stream: StreamId, body: signing_key_pb2.RootKeyRotation, keys: KeyRing, table: AuthorityTable
 ) -> str:
     """Checks a root key rotation. Any writer may publish it in the root domain, because both root keys sign it."""
     if table.get_path(stream.domain) != (stream.domain,):

@@ -18,7 +18,7 @@ from federation.events.chain import Verifier, compute_key_id, seal_message
 from federation.events.identifiers import LANES, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation, is_reachable, is_valid_generation
 from federation.rules.authority import AuthorityTable
-from federation.rules.root_succession import RootChain
+from federation.rules.root_key_rotation import RootChain
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import signing_key_pb2
 
@@ -55,7 +55,7 @@ class KeyRing:
     """
 
     def __init__(
-        self, verifier: Verifier, root_key: bytes, root_chain: Sequence[signing_key_pb2.RootSuccession] = ()
+        self, verifier: Verifier, root_key: bytes, root_chain: Sequence[signing_key_pb2.RootKeyRotation] = ()
     ) -> None:
         self.verifier = verifier
         #: Verifies the genesis.

@@ -24,7 +24,7 @@ from federation.events.aspects import (
     NAME_COLLISION,
     PLACEMENT,
     RETIREMENT,
-    ROOT_SUCCESSION,
+    ROOT_KEY_ROTATION,
     RUN_DECISION,
     STREAM_SEALED,
     TIMESTAMP_CAP,
@@ -90,7 +90,7 @@ class FederationState:
         verifier: Verifier,
         root_key: bytes,
         known_invalidations: KnownInvalidations | None = None,
-        root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
+        root_chain: Sequence[signing_key_pb2.RootKeyRotation] = (),
     ) -> None:
         self.controller = controller
         self.streams: dict[StreamId, StreamState] = {}
@@ -583,7 +583,7 @@ class FederationState:
             self.keys.add_grant(write.body())
         elif aspect == GENESIS:
             adopt_genesis(write, stream, self.keys, self.authority)
-        elif aspect == ROOT_SUCCESSION:
+        elif aspect == ROOT_KEY_ROTATION:
             self.keys.roots.add(write.body())
         elif aspect in INVALIDATING_ASPECTS:
             self._apply_invalidation(stream, write)

@@ -416,7 +416,7 @@ def _encode_authorities(state: FederationState) -> bytes:
         foreknown=_invalidations_to_message(state.validity.preloaded),
         # The reappend queue is not checkpointed, and can be recovered only by replaying the log.
         outdated=state.validity.needs_rebuild or bool(state.reappend_queue or state.preempted_writes),
-        root_chain=signing_key_pb2.RootChain(successions=state.keys.roots.successions),
+        root_chain=signing_key_pb2.RootChain(rotations=state.keys.roots.rotations),
         genesis_hash=state.keys.roots.genesis_hash,
     ).SerializeToString()
 

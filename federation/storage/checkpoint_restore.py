@@ -93,7 +93,7 @@ class _Restorer:
             state.term_start_timestamps.update(part.tenure_start)
             state.authority.highest_terms.update(part.highest_terms)
             state.keys.roots.genesis_hash = part.genesis_hash
-            for root in part.root_chain.successions:
+            for root in part.root_chain.rotations:
                 state.keys.roots.add(root)
             for grant in part.grants:
                 state.keys.add_grant(grant)

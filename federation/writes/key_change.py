@@ -14,17 +14,18 @@ second retirement covers those events.
 
 from __future__ import annotations
 
+from souverix.internal.v1.facts_pb2 import Genesis, KeyRetirement
+
 from federation.errors import InvalidField
 from federation.events.aspects import KEY_RETIREMENT
 from federation.events.identifiers import Identity, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.keys import compute_stream_digest
-from federation.rules.root_succession import genesis_hash
+from federation.rules.root_key_rotation import genesis_hash
 from federation.rules.streams import get_own_stream
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import get_genesis_key
-from souverix.internal.v1.facts_pb2 import Genesis, KeyRetirement
 
 
 def find_key_to_retire(state: FederationState, identity: Identity, key_id: str, *, may_lack_events: bool) -> str:

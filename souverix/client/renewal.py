@@ -165,7 +165,7 @@ class Renewer:
         Returns whether a downstream CA has a new generation. Raises `ClientError` or `TrustError`.
         """
         from souverix.trust.files import TrustFiles
-        from souverix.trust.succession import (
+        from souverix.trust.root_ca_rotation import (
             apply_trust_bundle,
             must_renew,
             summarize_installed_trust,

@@ -36,7 +36,7 @@ from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey
 from souverix.trust.moves import apply_move_notices
-from souverix.trust.succession import MAX_SUCCESSIONS, Succession, find_reachable_roots
+from souverix.trust.root_ca_rotation import MAX_ROTATIONS, Rotation, find_reachable_roots
 from souverix.v1.trust_pb2 import TrustBundle
 
 RETRY_INTERVAL_S = 2.0
@@ -80,20 +80,17 @@ class PinnedRoots:
         return cls(fingerprint=details.root_sha256.hex(), path=tuple(details.path), cas=cas)
 
     def select_trusted(
-        self, offered_roots: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
+        self, offered_roots: Sequence[x509.Certificate], rotations: Sequence[Rotation] = ()
     ) -> tuple[x509.Certificate, ...]:
         """Returns the offered root CAs that are pinned or are successors of a pinned root.
 
         Raises JoinRejected, CertificateRejected.
         """
-        if self.roots and not successions:
+        if self.roots and not rotations:
             return self.roots
-        known_roots = (
-            *offered_roots,
-            *(parse_der(succession.previous) for succession in successions[-MAX_SUCCESSIONS:]),
-        )
+        known_roots = (*offered_roots, *(parse_der(rotation.previous) for rotation in rotations[-MAX_ROTATIONS:]))
         pinned_roots = self.roots or [root for root in known_roots if fingerprint(root) == self.fingerprint]
-        successor_roots = find_reachable_roots(pinned_roots, successions)
+        successor_roots = find_reachable_roots(pinned_roots, rotations)
         trusted_roots = tuple(root for root in offered_roots if root in successor_roots) or self.roots
         if not trusted_roots:
             offered_fingerprints = ", ".join(fingerprint(root) for root in offered_roots) or "none"
@@ -188,7 +185,7 @@ async def _verify_controller(
         leaf_tls = ClientTls(to_pem([server_certificate]), next(iter(get_dns_names(server_certificate)), None))
         async with _open_stub(route, leaf_tls) as stub:
             reply = await call_join_method(route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
-        roots = pinned_roots.select_trusted([parse_der(root) for root in reply.roots], reply.successions)
+        roots = pinned_roots.select_trusted([parse_der(root) for root in reply.roots], reply.rotations)
         chain = verify_chain([parse_der(der) for der in reply.certificates], roots, now)
     except TrustError as error:
         raise JoinRejected(f"failed to verify the certificate of {route}: {error}") from error
@@ -225,9 +222,7 @@ async def _verify_controller(
     # Trust only this CA, because a different server could answer the next connection.
     tls = ClientTls(anchor.pem.encode(), anchor.server_name)
     bundle = TrustBundle(
-        roots=reply.roots if reply.successions else (),
-        successions=reply.successions,
-        authorities=reply.certificates[1:],
+        roots=reply.roots if reply.rotations else (), rotations=reply.rotations, authorities=reply.certificates[1:]
     )
     return VerifiedController(tls, roots, chain.path, route, bundle)
 

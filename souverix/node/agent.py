@@ -51,7 +51,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.event_socket import serve_events
 from souverix.node.work.local_events import INFO, WARNING
-from souverix.node.work.pins import OfferedSuccessions
+from souverix.node.work.pins import OfferedRotations
 from souverix.node.work.prefetch import Prefetcher
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
@@ -152,7 +152,7 @@ class Agent:
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
         self._components = Components(state_dir, settings.components, settings.applications.updaters)
-        self._successions = OfferedSuccessions(state_dir)
+        self._rotations = OfferedRotations(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
         self._reporter = Reporter(
             host,
@@ -362,8 +362,8 @@ class Agent:
                 self._applier.receive(frame.desired_state)
             case "upcoming":
                 self._prefetcher.receive(frame.upcoming)
-            case "pin_successions":
-                self._try_write(lambda: self._successions.store(frame.pin_successions))
+            case "pin_rotations":
+                self._try_write(lambda: self._rotations.store(frame.pin_rotations))
             case "cancel":
                 self._try_write(lambda: self._commands.cancel(frame.cancel.command_id))
             case "result_ack":
@@ -458,7 +458,7 @@ class Agent:
             resumption=self._link.resumption,
             supports_tunnels=self._tunnels is not None,
             supports_upcoming=self._components.is_enabled and not self._settings.connect_interval_s,
-            pin_successions_digest=self._successions.digest() if self._components.is_enabled else None,
+            pin_rotations_digest=self._rotations.digest() if self._components.is_enabled else None,
             supports_replicas=self._learn_addresses is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )

@@ -32,7 +32,7 @@ from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
 from souverix.trust.durable_files import write_durably
 from souverix.trust.files import Credentials, TrustFiles
-from souverix.trust.succession import must_renew
+from souverix.trust.root_ca_rotation import must_renew
 from souverix.v1 import enrollment_pb2
 
 UNIT = "souverix-node"

@@ -12,7 +12,7 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.pki.credentials import load_signer
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from souverix.trust.keys import read_signing_key
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
 from tests.fleet.replication import create_policy, policies
@@ -31,12 +31,12 @@ def rotate_root_key(fleet: Fleet) -> Rotation:
     root, offline = fleet.root, fleet.offline_dir
     trust, chain = load_config(root.settings_file).trust, offline / "root-chain.bin"
     new = root.run("keygen", "--out", offline / "root-key-2.pem").out.strip()
-    succession = root.ctl(
+    rotation = root.ctl(
         *("pki", "root", "rotate", "--genesis", trust.genesis, "--out", chain),
         *("--old-key", offline / "root-key.pem", "--new-key", offline / "root-key-2.pem"),
         stdin=(offline / "passphrase").read_text(),
     )
-    assert succession.out.strip() == new
+    assert rotation.out.strip() == new
     root.ctl("pki root publish", chain)
     return Rotation(trust.root_public_key, new, chain)
 
@@ -98,8 +98,8 @@ def test_a_bundle_with_a_forked_root_chain_is_rejected(fleet: Fleet) -> None:
     exporter = load_signer(load_config(root.settings_file)).current
     [bundle] = root.export_bundle(island)
     manifest = manifest_of(bundle.read_bytes())
-    [succession] = manifest.root_chain
-    succession.CopyFrom(sign_succession([], succession.genesis_hash, old_root, Ed25519Signer.generate()))
+    [rotation] = manifest.root_chain
+    rotation.CopyFrom(sign_rotation([], rotation.genesis_hash, old_root, Ed25519Signer.generate()))
     bundle.write_bytes(with_manifest(bundle.read_bytes(), manifest, exporter))
 
     assert "BUNDLE_ROOT_CHAIN_FORKED" in island.ctl("bundle import", bundle, code=4).err

@@ -18,7 +18,7 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from souverix.formats.bundle.layout import HEADER_BYTES, encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, node_pb2
@@ -231,7 +231,7 @@ def _encrypted(manifest: bundle_pb2.Manifest) -> None:
 
 
 def _roots_of_strangers(manifest: bundle_pb2.Manifest) -> None:
-    manifest.root_chain.append(sign_succession([], bytes(32), Ed25519Signer.generate(), Ed25519Signer.generate()))
+    manifest.root_chain.append(sign_rotation([], bytes(32), Ed25519Signer.generate(), Ed25519Signer.generate()))
 
 
 def _roots_unsigned(manifest: bundle_pb2.Manifest) -> None:

@@ -10,7 +10,7 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, choose_restored_incarnation
-from federation.rules.root_succession import genesis_message
+from federation.rules.root_key_rotation import genesis_message
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.sync.backoff import Backoff

@@ -18,7 +18,7 @@ from federation.events.clock import HybridClock, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import compute_etag
-from federation.rules.root_succession import genesis_message
+from federation.rules.root_key_rotation import genesis_message
 from federation.state.conflicts import UnrecordedConflict, build_conflict_record
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain

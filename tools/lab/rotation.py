@@ -12,7 +12,7 @@ from souverix.trust.ca import new_root, verify_csr
 from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.succession import sign_succession
+from souverix.trust.root_ca_rotation import sign_rotation
 from souverix.v1 import rotation_pb2
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.federation import LocalFederation
@@ -67,7 +67,7 @@ class Operator:
         successor = new_root(new_tls_key(), TRUST_DOMAIN, domain, now)
         like = parse_der(self.status(domain).certificates[0])
         new = rotation_pb2.NewRoot(
-            succession=sign_succession(self.root, successor.certificate),
+            rotation=sign_rotation(self.root, successor.certificate),
             ca_certificate=to_der(successor.issue_successor(like.public_key(), like, now)),
         )
         self.call(rotation_pb2.StartRotationRequest(domain=domain, new_root=new, **fields))

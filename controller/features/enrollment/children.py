@@ -77,10 +77,10 @@ class ChildJoinHandler:
             parent_addresses=(await ReplicaDirectory(self._replica).addresses()).controllers,
             parent_key=self._replica.signer.public_key,
             root_key=bytes.fromhex(config.trust.root_public_key),
-            root_chain=signing_key_pb2.RootChain(successions=root_chain).SerializeToString(),
+            root_chain=signing_key_pb2.RootChain(rotations=root_chain).SerializeToString(),
             backup_key=config.backup.encrypt_to,
             roots=[to_der(root) for root in self._authenticator.credentials.current.roots],
-            successions=bundle.successions if bundle is not None else (),
+            rotations=bundle.rotations if bundle is not None else (),
         )
 
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:

@@ -106,7 +106,7 @@ class JoinService(ServicePart):
         return join_pb2.GetTrustAnchorsResponse(
             certificates=[to_der(cert) for cert in credentials.certificates if cert not in credentials.roots],
             roots=[to_der(cert) for cert in credentials.roots],
-            successions=bundle.successions if bundle is not None else (),
+            rotations=bundle.rotations if bundle is not None else (),
             moves=self._authenticator.former_domains.notices,
         )
 

@@ -1,7 +1,7 @@
 """SigningKeyService: manages the keys with which controllers sign events.
 
 The service prepares this controller's next key, grants and revokes the keys of downstream controllers, and publishes
-root key successions. It never needs a root private key.
+root key rotations. It never needs a root private key.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
 from controller.fleet.trust import build_revoked_record, read_domain_trust, trust_key
 from controller.fleet.twin.fields import check_id, check_text
-from controller.pki.root_of_trust import succession_key
+from controller.pki.root_of_trust import rotation_key
 from controller.pki.signing import check_public_key
 from controller.replica.retention import get_effective_retention
 from controller.replica.writes import WriteContext
@@ -31,7 +31,7 @@ from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
-from federation.rules.root_succession import InvalidRootChain, RootChain, RootChainMismatch, check_chain
+from federation.rules.root_key_rotation import InvalidRootChain, RootChain, RootChainMismatch, check_chain
 from federation.sync.arrivals import find_positions_before
 from federation.writes.key_change import check_planned_genesis, write_planned_genesis
 from federation.writes.root_replacement import list_later_genesis_records
@@ -223,51 +223,51 @@ class SigningKeyService(ServicePart):
         return signing_key_pb2.GetRootChainResponse(
             configured_public_key=roots.root_key,
             current_public_key=roots.current,
-            chain=signing_key_pb2.RootChain(successions=roots.successions),
+            chain=signing_key_pb2.RootChain(rotations=roots.rotations),
             genesis_hash=roots.genesis_hash,
         )
 
     async def publish_root_chain(
         self, request: signing_key_pb2.PublishRootChainRequest, caller: Caller
     ) -> signing_key_pb2.PublishRootChainResponse:
-        """Publishes the root key successions in a chain that have not been published yet."""
+        """Publishes the root key rotations in a chain that have not been published yet."""
         domain = find_root_domain(self._state, self._replica.config.controller.domain)
         published_count = 0
 
         def decide(context: WriteContext) -> None:
             nonlocal published_count
-            self._check_chain(request.chain.successions)
-            key = succession_key(domain)
+            self._check_chain(request.chain.rotations)
+            key = rotation_key(domain)
             last_published = context.proposal.winner(key)
-            unpublished_successions = request.chain.successions[
+            unpublished_rotations = request.chain.rotations[
                 last_published.body().number if last_published is not None else 0 :
             ]
-            for succession in unpublished_successions:
-                context.write(*key, succession)
-            published_count = len(unpublished_successions)
+            for rotation in unpublished_rotations:
+                context.write(*key, rotation)
+            published_count = len(unpublished_rotations)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.PublishRootChainResponse) -> None:
             reply.published_count = published_count
 
         return await write_as_parent(self._replica, request, caller, domain, f"domains/{domain}", decide, fill_reply)
 
-    def _check_chain(self, successions: Sequence[signing_key_pb2.RootSuccession]) -> None:
+    def _check_chain(self, rotations: Sequence[signing_key_pb2.RootKeyRotation]) -> None:
         """Validates a root chain. Raises `InvalidWrite` or `WrongState`.
 
         Other controllers would quarantine an invalid chain together with all later events in its stream.
         """
-        if not successions:
-            raise InvalidField("chain", "must contain at least one key succession")
+        if not rotations:
+            raise InvalidField("chain", "must contain at least one key rotation")
         roots = self._state.keys.roots
         try:
-            check_chain(roots.verifier, successions)
+            check_chain(roots.verifier, rotations)
         except InvalidRootChain as error:
             raise InvalidWrite(str(error), field="chain", why=error.rejection.value) from error
-        mismatch = roots.find_mismatch(successions)
+        mismatch = roots.find_mismatch(rotations)
         if mismatch is RootChainMismatch.FORKED:
             raise WrongState(
                 "the chain diverges from the active root chain, which ends with root "
-                f"{compute_key_id(roots.current)}; published successions cannot be replaced",
+                f"{compute_key_id(roots.current)}; published rotations cannot be replaced",
                 field="chain",
             )
         if mismatch is not None:
@@ -275,8 +275,8 @@ class SigningKeyService(ServicePart):
                 "the chain belongs to another federation: its genesis or root keys do not match this controller's",
                 field="chain",
             )
-        if len(successions) > len(roots.successions):
-            extended_roots = RootChain(roots.verifier, roots.root_key, successions)
+        if len(rotations) > len(roots.rotations):
+            extended_roots = RootChain(roots.verifier, roots.root_key, rotations)
             for genesis in list_later_genesis_records(self._state):
                 if not extended_roots.is_genesis_valid(genesis):
                     raise InvalidField(

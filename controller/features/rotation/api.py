@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from cryptography import x509
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, get_current_identity
@@ -44,7 +45,6 @@ from controller.rpc.writes import generate_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.state.retirement import find_retirement
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import (
     ca_domain_path,
@@ -58,7 +58,7 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.generations import get_generation, highest_generation, next_generation
-from souverix.trust.succession import find_reachable_roots
+from souverix.trust.root_ca_rotation import find_reachable_roots
 from souverix.v1 import rotation_pb2
 
 #: Length of a rotation ID, in hexadecimal digits.
@@ -301,8 +301,8 @@ class RotationService(ServicePart):
         if self._state.authority.records[trust.fact.domain].parent:
             raise InvalidField("new_root", "can only be set for the root domain")
         with _raise_as_invalid_field("new_root"):
-            root, ca = parse_der(new_root.succession.next), parse_der(new_root.ca_certificate)
-            if root not in find_reachable_roots(roots, [new_root.succession]):
+            root, ca = parse_der(new_root.rotation.next), parse_der(new_root.ca_certificate)
+            if root not in find_reachable_roots(roots, [new_root.rotation]):
                 raise InvalidField("new_root", "is not signed by a currently trusted root")
             if certificate_identity(root) != certificate_identity(roots[0]) or not find_issuer(root, [root]):
                 raise InvalidField(

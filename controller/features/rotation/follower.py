@@ -11,7 +11,7 @@ from controller.replica.replica import Replica
 from souverix.trust.durable_files import make_private_directory
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
-from souverix.trust.succession import rechain_credentials, select_trusted_roots, write_credentials
+from souverix.trust.root_ca_rotation import rechain_credentials, select_trusted_roots, write_credentials
 from souverix.v1.trust_pb2 import TrustBundle
 
 _log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class TrustFollower:
         roots = current_credentials.roots
         if (root := read_root_trust(state, domain)) is not None:
             # Without this check, a stolen root controller could make its children distrust its replacement.
-            bundle = TrustBundle(roots=root.fact.roots, successions=root.fact.controller_successions)
+            bundle = TrustBundle(roots=root.fact.roots, rotations=root.fact.controller_rotations)
             roots = select_trusted_roots(roots, bundle)
         chain = resolve_issuer_chain(state, current_credentials.leaf, current_credentials.ca_chain)
         return rechain_credentials(current_credentials, roots, chain[:-1])

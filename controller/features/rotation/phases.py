@@ -20,14 +20,14 @@ from copy import deepcopy
 from typing import Final
 
 from cryptography import x509
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 from controller.fleet.state_view import timestamp
 from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust, withdraw_compromised
 from federation.errors import WrongState
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
 from souverix.trust.certificates import MAX_ROOTS, compute_certificate_key_hash, find_issuer, to_der
-from souverix.trust.succession import MAX_SUCCESSIONS
+from souverix.trust.root_ca_rotation import MAX_ROTATIONS
 from souverix.v1 import rotation_pb2
 
 
@@ -107,16 +107,16 @@ def start_root_rotation(
     record = _init_rotation(trust, rotation_id, now_ms, compromised_ms)
     record.rotation.replaces_root = record.rotation.signed = True
     record.certificates.append(new_root.ca_certificate)
-    record.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.succession.next]
-    record.controller_successions.append(new_root.succession)
-    del record.controller_successions[:-MAX_SUCCESSIONS]
+    record.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.rotation.next]
+    record.controller_rotations.append(new_root.rotation)
+    del record.controller_rotations[:-MAX_ROTATIONS]
     if compromised_ms is None:
-        record.successions.append(new_root.succession)
-        del record.successions[:-MAX_SUCCESSIONS]
+        record.rotations.append(new_root.rotation)
+        del record.rotations[:-MAX_ROTATIONS]
     else:
-        # The attacker could also sign a succession with the old root, so clients get none, and must receive the new
+        # The attacker could also sign a rotation with the old root, so clients get none, and must receive the new
         # root out of band.
-        del record.successions[:]
+        del record.rotations[:]
         withdraw_compromised(record, trust, roots, compromised_ms)
     return record
 
@@ -222,9 +222,9 @@ def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: i
     retained_certificates = _get_retained_certificates(trust)
     record.certificates[:] = [to_der(cert) for cert in trust.certificates if cert in retained_certificates]
     record.roots[:] = [to_der(root) for root in trust.roots if root in retained_certificates]
-    for successions in (record.successions, record.controller_successions):
-        while successions and successions[-1].next not in record.roots:
-            del successions[-1]
+    for rotations in (record.rotations, record.controller_rotations):
+        while rotations and rotations[-1].next not in record.roots:
+            del rotations[-1]
     for certificate in outgoing_certificates(trust):
         if not trust.is_withdrawn(certificate):
             record.withdrawn.add(certificate=to_der(certificate))

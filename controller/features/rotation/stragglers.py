@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+from souverix.internal.v1.facts_pb2 import TrustChain
+
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.rotation.phases import outgoing_certificates
 from controller.features.rotation.users import UserTracker
@@ -21,9 +23,8 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
-from souverix.internal.v1.facts_pb2 import TrustChain
 from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, parse_der
-from souverix.trust.succession import get_certificate_id, summarize_installed_trust
+from souverix.trust.root_ca_rotation import get_certificate_id, summarize_installed_trust
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE

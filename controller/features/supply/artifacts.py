@@ -187,8 +187,8 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
 
         Offline nodes need the full history to catch up.
         """
-        if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
-            new.pin_successions.extend(old.pin_successions)
+        if not new.pin_rotations and "spec.pin_rotations" not in request.update_mask.paths:
+            new.pin_rotations.extend(old.pin_rotations)
 
     def fill_computed_fields(self, resource: artifact_pb2.SupplyPolicy, state_view: StateView, subject: str) -> None:
         """Sets the domain's effective policy and its trust digest."""

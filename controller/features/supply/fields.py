@@ -21,7 +21,7 @@ from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import MAX_ATTESTATION_BYTES, MAX_ENVELOPE_BYTES, read_envelope
-from souverix.trust.evidence.pins import MAX_SUCCESSIONS, read_succession
+from souverix.trust.evidence.pins import MAX_ROTATIONS, read_rotation
 from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, release_pb2, supply_chain_pb2
 
 #: Maximum number of envelopes per artifact: signatures and summaries, and provenance and SBOM for each platform.
@@ -199,13 +199,13 @@ def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
         if not signer.name or names.index(signer.name) != index:
             raise InvalidField(f"{field}.name", "must be non-empty and unique")
         _check_signer(signer, field)
-    if len(spec.pin_successions) > MAX_SUCCESSIONS:
-        raise InvalidField("spec.pin_successions", f"must have at most {MAX_SUCCESSIONS} entries")
-    for index, document in enumerate(spec.pin_successions):
+    if len(spec.pin_rotations) > MAX_ROTATIONS:
+        raise InvalidField("spec.pin_rotations", f"must have at most {MAX_ROTATIONS} entries")
+    for index, document in enumerate(spec.pin_rotations):
         try:
-            read_succession(document)
+            read_rotation(document)
         except ValueError as error:
-            raise InvalidField(f"spec.pin_successions[{index}]", f"is invalid: {error}") from error
+            raise InvalidField(f"spec.pin_rotations[{index}]", f"is invalid: {error}") from error
 
 
 def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:

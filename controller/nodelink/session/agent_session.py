@@ -55,7 +55,7 @@ from souverix.tasks import spawn
 from souverix.transport.flow import build_resumption
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
-from souverix.trust.succession import truncate_installed_trust
+from souverix.trust.root_ca_rotation import truncate_installed_trust
 
 _log = logging.getLogger(__name__)
 

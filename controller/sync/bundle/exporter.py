@@ -253,7 +253,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         key_endorsements=endorsements,
         genesis=find_later_genesis(state, endorsements[-1].signer_key_id if endorsements else key_id),
         rejected_versions=options.rejected_versions,
-        root_chain=state.keys.roots.successions,
+        root_chain=state.keys.roots.rotations,
         payload_owners=[bundle_pb2.PayloadOwner(**owner._asdict()) for owner in options.payloads.owners],
         images=options.payloads.images,
         feed_packs=options.payloads.feed_packs,

@@ -46,7 +46,7 @@ from federation.errors import InvalidWrite
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.rules.root_succession import RootChainMismatch
+from federation.rules.root_key_rotation import RootChainMismatch
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import BundleChecker, RunStatus, SecondPassVerifier, clamp_peer_positions
 from federation.sync.link_scope import LinkScope

@@ -71,9 +71,9 @@ class Declaration:
         if self.kind is SUPPLY_POLICIES and current is not None:
             # Applying an outdated file must not remove published key rotation records, because offline nodes need the
             # full chain.
-            published_successions = current.spec.pin_successions
-            if set(updated_resource.spec.pin_successions) < set(published_successions):
-                updated_resource.spec.pin_successions[:] = published_successions
+            published_rotations = current.spec.pin_rotations
+            if set(updated_resource.spec.pin_rotations) < set(published_rotations):
+                updated_resource.spec.pin_rotations[:] = published_rotations
         return updated_resource
 
 

@@ -28,7 +28,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import PENDING_REASONS, check_run
 from federation.rules.restrictions import CHAIN_CONFLICT, KnownInvalidations
-from federation.rules.root_succession import root_keys_in_chain
+from federation.rules.root_key_rotation import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
 from federation.writes.receive import validate_run

@@ -24,7 +24,7 @@ from federation.events.chain import EPOCH_BYTES, compute_key_id, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
-from federation.rules.root_succession import InvalidRootChain, check_chain
+from federation.rules.root_key_rotation import InvalidRootChain, check_chain
 from souverix.formats.bundle.encryption import GRANT_POSITION, decrypt, recipient_key_id
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import (

@@ -7,21 +7,21 @@ from collections.abc import Sequence
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from google.protobuf.message import DecodeError
 
-from federation.rules.root_succession import (
-    MAX_SUCCESSIONS,
+from federation.rules.root_key_rotation import (
+    MAX_ROTATIONS,
     InvalidRootChain,
     RootChain,
     check_chain,
     list_genesis_hashes,
     root_keys_in_chain,
-    sign_succession,
+    sign_rotation,
 )
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
 
-#: Maximum size of a root chain file, at 300 bytes per key succession.
-MAX_CHAIN_BYTES = 300 * MAX_SUCCESSIONS
+#: Maximum size of a root chain file, at 300 bytes per key rotation.
+MAX_CHAIN_BYTES = 300 * MAX_ROTATIONS
 
 #: Maximum size of a genesis (bootstrap record) file, which also contains a root chain.
 MAX_GENESIS_BYTES = 128 * 1024
@@ -49,17 +49,17 @@ def read_chain(data: bytes) -> signing_key_pb2.RootChain:
         raise InvalidRootFile(f"the file is too large to be a root chain ({len(data)} bytes)")
     try:
         chain = signing_key_pb2.RootChain.FromString(data)
-        check_chain(Ed25519Verifier(), chain.successions)
+        check_chain(Ed25519Verifier(), chain.rotations)
     except DecodeError as error:
         raise InvalidRootFile("the file is not a root chain") from error
     except InvalidRootChain as error:
         raise InvalidRootFile(f"{error.rejection.value}: {error}") from error
-    if not chain.successions:
+    if not chain.rotations:
         raise InvalidRootFile("the root chain is empty")
     return chain
 
 
-def root_keys(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[str]:
+def root_keys(chain: Sequence[signing_key_pb2.RootKeyRotation]) -> list[str]:
     """Returns the hex-encoded public keys of a chain's roots, oldest first."""
     return [root.hex() for root in root_keys_in_chain(chain)]
 
@@ -78,33 +78,33 @@ def read_genesis(data: bytes) -> facts_pb2.Genesis:
 
 
 def extend_chain(
-    successions: Sequence[signing_key_pb2.RootSuccession],
+    rotations: Sequence[signing_key_pb2.RootKeyRotation],
     genesis: facts_pb2.Genesis,
     old_key: Ed25519PrivateKey,
     new_key: Ed25519PrivateKey,
 ) -> signing_key_pb2.RootChain:
-    """Returns the chain with one more succession, from `old_key` to `new_key`.
+    """Returns the chain with one more rotation, from `old_key` to `new_key`.
 
     Raises `InvalidRootFile` if the old key is not the last root of the chain, if the chain's first root did not sign
     the bootstrap record, or if the result is invalid.
     """
     old_root = _RootKeySigner(old_key)
-    latest_key = root_keys_in_chain(successions)[-1] if successions else old_root.public_key
+    latest_key = root_keys_in_chain(rotations)[-1] if rotations else old_root.public_key
     if old_root.public_key != latest_key:
         raise InvalidRootFile(
             f"the old key {old_root.public_key.hex()} is not the latest root in the chain ({latest_key.hex()})"
         )
     try:
-        if not RootChain(Ed25519Verifier(), latest_key, successions).is_genesis_valid(genesis):
-            first_key = root_keys_in_chain(successions)[0] if successions else latest_key
+        if not RootChain(Ed25519Verifier(), latest_key, rotations).is_genesis_valid(genesis):
+            first_key = root_keys_in_chain(rotations)[0] if rotations else latest_key
             raise InvalidRootFile(
                 f"the genesis record belongs to another root or federation: root {first_key.hex()} did "
                 "not sign it for this chain"
             )
         first_hash, *later_hashes = list_genesis_hashes(genesis)
-        succession = sign_succession(successions, first_hash, old_root, _RootKeySigner(new_key), later_hashes)
-        chain = signing_key_pb2.RootChain(successions=[*successions, succession])
-        check_chain(Ed25519Verifier(), chain.successions)
+        rotation = sign_rotation(rotations, first_hash, old_root, _RootKeySigner(new_key), later_hashes)
+        chain = signing_key_pb2.RootChain(rotations=[*rotations, rotation])
+        check_chain(Ed25519Verifier(), chain.rotations)
     except InvalidRootChain as error:
         raise InvalidRootFile(f"{error.rejection.value}: {error}") from error
     return chain

@@ -26,7 +26,7 @@ from souverix.trust.errors import CertificateRejected, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Identity, Kind, get_node_server_name
 from souverix.trust.keys import sign_with_tls_key
-from souverix.trust.succession import (
+from souverix.trust.root_ca_rotation import (
     apply_trust_bundle,
     keep_generations,
     must_renew,

@@ -42,7 +42,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.renewal import build_pinned_key_message, sign
-from souverix.trust.succession import must_renew, write_credentials
+from souverix.trust.root_ca_rotation import must_renew, write_credentials
 
 T = TypeVar("T")
 

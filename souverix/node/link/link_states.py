@@ -160,7 +160,7 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
         "cancel",
         "attestation_challenge",
         "desired_state",
-        "pin_successions",
+        "pin_rotations",
         "upcoming",
         "leave_answer",
         None,

@@ -46,7 +46,7 @@ from souverix.trust.errors import FilesUnusable
 from souverix.trust.identity import Kind
 from souverix.trust.keys import MAX_KEY_BYTES, sign_with_tls_key
 from souverix.trust.renewal import tpm_claim_digest, tpm_claim_message
-from souverix.trust.succession import write_credentials
+from souverix.trust.root_ca_rotation import write_credentials
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The files that define a node's pinned signers: the owner's pins file and the key successions from the controller."""
+"""The files that define a node's pinned signers: the owner's pins file and the key rotations from the controller."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-OFFERED_FILE = "pin_successions.json"
-"""File in the agent's state directory that contains the unverified successions sent by the controller."""
+OFFERED_FILE = "pin_rotations.json"
+"""File in the agent's state directory that contains the unverified rotations sent by the controller."""
 
 VERIFICATION_DIRECTORY = "verification"
-"""Subdirectory of the updater service's directory that contains the accepted successions and release counters."""
+"""Subdirectory of the updater service's directory that contains the accepted rotations and release counters."""
 
 
 def pins_file_path(settings_file: Path) -> Path:
@@ -32,13 +32,13 @@ def find_unsafe_permissions(file: Path, uid: int = 0) -> str:
     return ""
 
 
-def encode_successions(documents: Iterable[str]) -> bytes:
-    """Encodes signer key rotation documents (successions) as a JSON list."""
+def encode_rotations(documents: Iterable[str]) -> bytes:
+    """Encodes signer key rotation documents (rotations) as a JSON list."""
     return json.dumps([*documents]).encode()
 
 
-def parse_successions(content: bytes) -> tuple[str, ...]:
-    """Parses a JSON list of signer key rotation documents (successions). Raises ValueError."""
+def parse_rotations(content: bytes) -> tuple[str, ...]:
+    """Parses a JSON list of signer key rotation documents (rotations). Raises ValueError."""
     try:
         documents = json.loads(content)
     except RecursionError as error:

@@ -29,9 +29,9 @@ from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.pin_files import (
     OFFERED_FILE,
     VERIFICATION_DIRECTORY,
-    encode_successions,
+    encode_rotations,
     find_unsafe_permissions,
-    parse_successions,
+    parse_rotations,
 )
 from souverix.node.updates.records import (
     EffectivePins,
@@ -123,7 +123,7 @@ class ReleaseGate:
         self._is_service = work_dir != state_dir
         # Outside the component's work directory, which the agent can cause to be erased.
         self._directory = work_dir / VERIFICATION_DIRECTORY
-        self._accepted_file = self._directory / "successions"
+        self._accepted_file = self._directory / "rotations"
         self._ledger_file = self._directory / f"{component}.json"
         self._ledger = _Ledger()
         self._pins = EffectivePins()
@@ -319,25 +319,23 @@ class ReleaseGate:
             with contextlib.suppress(OSError, ValueError):
                 self._load_state()
             return VerifierResponse(pins=EffectivePins())
-        accepted_successions = self._load_state()
+        accepted_rotations = self._load_state()
         if self._is_service and (problem := find_unsafe_permissions(file, os.geteuid())):
             raise ValueError(problem)
         ledger = self._ledger.finalize()
         request = VerifierRequest(
             component=self._component,
             pins=file.read_text("utf-8"),
-            accepted=accepted_successions,
-            offered=self._read_offered_successions(),
+            accepted=accepted_rotations,
+            offered=self._read_offered_rotations(),
             target=target and replace(target, config="", persistent=None),
             highest_counter=ledger.highest_counter,
             recent=ledger.recent,
         )
         response = _run_verifier(request)
-        if new_successions := [
-            succession for succession in response.followed if succession not in accepted_successions
-        ]:
+        if new_rotations := [rotation for rotation in response.followed if rotation not in accepted_rotations]:
             try:
-                self._store(self._accepted_file, encode_successions((*accepted_successions, *new_successions)))
+                self._store(self._accepted_file, encode_rotations((*accepted_rotations, *new_rotations)))
             except OSError as error:
                 raise VerificationUnavailable(f"failed to store a signer pin update: {error.strerror}") from error
         if self.is_application and not response.pins.is_pinned:
@@ -350,21 +348,21 @@ class ReleaseGate:
         ValueError.
         """
         ledger = _Ledger()
-        accepted_successions: tuple[str, ...] = ()
+        accepted_rotations: tuple[str, ...] = ()
         try:
             with contextlib.suppress(FileNotFoundError):
                 ledger = from_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
             self._ledger = ledger
             with contextlib.suppress(FileNotFoundError):
-                accepted_successions = parse_successions(self._accepted_file.read_bytes())
+                accepted_rotations = parse_rotations(self._accepted_file.read_bytes())
         except (ValueError, TypeError) as error:
             raise ValueError(f"a file in {self._directory} is corrupt: {error}") from error
-        return accepted_successions
+        return accepted_rotations
 
-    def _read_offered_successions(self) -> tuple[str, ...]:
+    def _read_offered_rotations(self) -> tuple[str, ...]:
         """Returns the unverified signer key rotation documents that the controller sent."""
         with contextlib.suppress(OSError, ValueError):
-            return parse_successions(self._agent_files.read(OFFERED_FILE))
+            return parse_rotations(self._agent_files.read(OFFERED_FILE))
         return ()
 
     def _file_versions(self) -> object:

@@ -35,7 +35,7 @@ from souverix.trust.evidence.envelopes import (
     read_statement,
 )
 from souverix.trust.evidence.keys import PublicKey, is_valid_signature
-from souverix.trust.evidence.pins import MAX_SUCCESSIONS, Pins, apply_successions, read_pins
+from souverix.trust.evidence.pins import MAX_ROTATIONS, Pins, apply_rotations, read_pins
 from souverix.trust.evidence.release_statements import RELEASE_TYPE, ReleaseStatement, read_release_statement
 
 MAX_DOCUMENTS = 32
@@ -57,10 +57,8 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
         owner_pins = read_pins(request.pins.encode())
     except ValueError as error:
         return VerifierResponse(pins=EffectivePins(is_pinned=True, problem=str(error)))
-    successions = (*request.accepted, *request.offered[:MAX_SUCCESSIONS])
-    pins, applied_successions = apply_successions(
-        owner_pins, (succession.encode(errors="replace") for succession in successions)
-    )
+    rotations = (*request.accepted, *request.offered[:MAX_ROTATIONS])
+    pins, applied_rotations = apply_rotations(owner_pins, (rotation.encode(errors="replace") for rotation in rotations))
     effective_pins = EffectivePins(
         is_pinned=pins.covers(request.component),
         name=pins.name,
@@ -70,7 +68,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     keys = {name: _compute_key_digest(key) for name, key in pins.get_signing_keys(request.component).items()}
     result = VerifierResponse(
         pins=effective_pins,
-        followed=tuple(succession.decode() for succession in applied_successions),
+        followed=tuple(rotation.decode() for rotation in applied_rotations),
         key_digests=tuple(keys.values()),
     )
     if request.target is None or not effective_pins.is_pinned:

@@ -49,7 +49,7 @@ class VerifierRequest:
     component: str
     #: The content of the owner's pins file.
     pins: str
-    #: The key successions that the node has already accepted, and those offered by its controller.
+    #: The key rotations that the node has already accepted, and those offered by its controller.
     accepted: tuple[str, ...] = ()
     offered: tuple[str, ...] = ()
     #: If None, only the pins are evaluated.
@@ -64,7 +64,7 @@ class VerifierResponse:
     """The verifier's response. Without `proof`, the target must not be installed on a pinned component."""
 
     pins: EffectivePins
-    #: The key successions that lead from the owner's pins file to the effective pins.
+    #: The key rotations that lead from the owner's pins file to the effective pins.
     followed: tuple[str, ...] = ()
     #: The digests of the keys that are pinned for the component.
     key_digests: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""The agent's part in release verification: storing key successions for the updater service and reporting results."""
+"""The agent's part in release verification: storing key rotations for the updater service and reporting results."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 from souverix.node.clock import timestamp
 from souverix.node.errors import DiskUnwritable
-from souverix.node.updates.pin_files import OFFERED_FILE, encode_successions, parse_successions
+from souverix.node.updates.pin_files import OFFERED_FILE, encode_rotations, parse_rotations
 from souverix.node.updates.records import Verification
 from souverix.trust.documents import message_digest
 from souverix.trust.durable_files import write_durably
-from souverix.v1.node_verification_pb2 import NodeVerification, PinSuccessions
+from souverix.v1.node_verification_pb2 import NodeVerification, PinRotations
 
 
-class OfferedSuccessions:
-    """Stores the pin successions sent by the controller. The agent does not interpret them."""
+class OfferedRotations:
+    """Stores the pin rotations sent by the controller. The agent does not interpret them."""
 
     def __init__(self, state_dir: Path) -> None:
         self._file = state_dir / OFFERED_FILE
@@ -24,17 +24,17 @@ class OfferedSuccessions:
         """Returns the digest of the stored signer key rotations. A corrupt file is treated as empty, to trigger a
         resend.
         """
-        successions = PinSuccessions()
+        rotations = PinRotations()
         with contextlib.suppress(OSError, ValueError):
-            documents = parse_successions(self._file.read_bytes())
-            successions.documents.extend(document.encode() for document in documents)
-        return message_digest(successions)
+            documents = parse_rotations(self._file.read_bytes())
+            rotations.documents.extend(document.encode() for document in documents)
+        return message_digest(rotations)
 
-    def store(self, successions: PinSuccessions) -> None:
+    def store(self, rotations: PinRotations) -> None:
         """Durably replaces the stored signer key rotation documents. Raises DiskUnwritable."""
-        documents = (document.decode(errors="replace") for document in successions.documents)
+        documents = (document.decode(errors="replace") for document in rotations.documents)
         try:
-            write_durably(self._file, encode_successions(documents), private=True)
+            write_durably(self._file, encode_rotations(documents), private=True)
         except OSError as error:
             raise DiskUnwritable(f"failed to write {self._file}: {error.strerror}") from error
 

@@ -1,6 +1,6 @@
-"""The release signers that a node's owner has pinned, and the successions that update them.
+"""The release signers that a node's owner has pinned, and the rotations that update them.
 
-Pins are a TOML document. A succession is a DSSE envelope containing the next generation of pins. As with a TUF root, it
+Pins are a TOML document. A rotation is a DSSE envelope containing the next generation of pins. As with a TUF root, it
 must be signed by a threshold of the previous generation's signers. Verification does not depend on the clock.
 """
 
@@ -20,13 +20,13 @@ from souverix.settings.declaration import Rule, at_least, from_table, max_entrie
 from souverix.trust.evidence.envelopes import MAX_SIGNATURES, Envelope, is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, PublicKey, is_supported
 
-SUCCESSION_TYPE: Final = "application/vnd.souverix.pins+toml"
+ROTATION_TYPE: Final = "application/vnd.souverix.pins+toml"
 
 #: Leaves space in an envelope for base64 encoding and the signatures.
 MAX_PINS_BYTES: Final = 16 * 1024
 
-#: Maximum number of successions that a node receives and processes. At 32 KiB each, they fit in half a frame.
-MAX_SUCCESSIONS: Final = 16
+#: Maximum number of rotations that a node receives and processes. At 32 KiB each, they fit in half a frame.
+MAX_ROTATIONS: Final = 16
 
 #: A wildcard that matches every component.
 ALL: Final = "*"
@@ -65,7 +65,7 @@ class PinnedSigner:
 class Pins:
     """One generation of pins."""
 
-    #: Constant across generations. Prevents a succession from being applied to other pins with the same signers.
+    #: Constant across generations. Prevents a rotation from being applied to other pins with the same signers.
     name: _Name
     signers: Annotated[dict[_Name, PinnedSigner], max_entries(32)] = field(default_factory=dict)
     generation: Annotated[int, at_least(1, 1_000_000)] = 1
@@ -89,10 +89,10 @@ class Pins:
         """Returns whether these pins require verification of a component's releases."""
         return bool(self.get_signing_keys(component)) or self.requires_statement(component)
 
-    def find_valid_signers(self, succession: Envelope) -> list[str]:
+    def find_valid_signers(self, rotation: Envelope) -> list[str]:
         """Returns the names of the authorized signers that have validly signed an update to the pinned signers."""
         signers = self.signers.items()
-        return [name for name, signer in signers if signer.signs_pins and is_envelope_signed_by(succession, signer.key)]
+        return [name for name, signer in signers if signer.signs_pins and is_envelope_signed_by(rotation, signer.key)]
 
     def precedes(self, other: Pins) -> bool:
         """Returns whether `other` has the same name and the next generation number."""
@@ -128,15 +128,15 @@ def read_pins(text: bytes) -> Pins:
     return pins
 
 
-def read_succession(document: bytes) -> tuple[Envelope, Pins]:
+def read_rotation(document: bytes) -> tuple[Envelope, Pins]:
     """Parses a signed update to the pinned signers, without verifying its signatures. Raises `ValueError`."""
     envelope = read_envelope(document)
-    if envelope.payload_type != SUCCESSION_TYPE:
+    if envelope.payload_type != ROTATION_TYPE:
         raise ValueError("the envelope is not a signer pin update")
     return envelope, read_pins(envelope.payload)
 
 
-def apply_successions(pins: Pins, documents: Iterable[bytes]) -> tuple[Pins, list[bytes]]:
+def apply_rotations(pins: Pins, documents: Iterable[bytes]) -> tuple[Pins, list[bytes]]:
     """Applies all valid signer updates in generation order. Returns the resulting pins and the documents applied.
 
     Invalid documents are ignored. If a generation has two valid updates, the first one takes precedence.
@@ -144,7 +144,7 @@ def apply_successions(pins: Pins, documents: Iterable[bytes]) -> tuple[Pins, lis
     candidates, applied_documents = [], []
     for document in documents:
         with contextlib.suppress(ValueError):
-            candidates.append((document, *read_succession(document)))
+            candidates.append((document, *read_rotation(document)))
     for document, envelope, successor in sorted(candidates, key=lambda candidate: candidate[2].generation):
         if pins.precedes(successor) and len(pins.find_valid_signers(envelope)) >= pins.threshold:
             pins = successor

@@ -21,7 +21,7 @@ def test_client_needs_only_its_declared_dependencies(tmp_path: Path) -> None:
         place = Path(next(iter(found.submodule_search_locations or ()), found.origin or ""))
         tmp_path.joinpath(place.name).symlink_to(place)
     use = "import sys; sys.path += sys.argv[1:]; import souverix.client, souverix.v1.node_pb2"
-    use += ", souverix.trust.renewal, souverix.trust.succession"  # Renewal imports these lazily.
+    use += ", souverix.trust.renewal, souverix.trust.root_ca_rotation"  # Renewal imports these lazily.
     subprocess.run([sys.executable, "-I", "-S", "-c", use, tmp_path, wheel], check=True)
 
 

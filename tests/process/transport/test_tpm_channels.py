@@ -22,7 +22,7 @@ from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, sign_with_tls_key
-from souverix.trust.succession import rechain_credentials
+from souverix.trust.root_ca_rotation import rechain_credentials
 from tools.lab.certificates import LocalCertificates
 from tools.lab.channels import open_blocking_channel
 from tools.lab.swtpm import Swtpm

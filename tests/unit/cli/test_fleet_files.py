@@ -81,11 +81,11 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
     assert not request.node.spec.tags
 
 
-def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: Path) -> None:
-    written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
+def test_an_older_supply_policy_file_keeps_published_pin_rotations(tmp_path: Path) -> None:
+    written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinRotations": ["YQ=="]}}})
     _, (declaration,) = read_declarations([tmp_path])
-    current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_successions": [b"a", b"b"]})
-    assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(pin_successions=[b"a", b"b"])
+    current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_rotations": [b"a", b"b"]})
+    assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(pin_rotations=[b"a", b"b"])
 
 
 async def test_applying_the_output_of_get_changes_nothing(

@@ -9,7 +9,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
-from federation.rules.root_succession import root_keys_in_chain, sign_succession
+from federation.rules.root_key_rotation import root_keys_in_chain, sign_rotation
 from souverix.cli.exit_codes import ExitCode
 from souverix.formats.bundle.root_chain import read_chain
 from souverix.trust.keys import SigningKey, to_pem
@@ -43,7 +43,7 @@ def roots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Ed25519Signer
     return signers
 
 
-async def succession(old: int, new: int, out: str, *options: str) -> Ran:
+async def rotation(old: int, new: int, out: str, *options: str) -> Ran:
     return await ctl(
         "pki", "root", "rotate", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
         "--new-key", f"root-{new}.pem", "--out", out, *options,
@@ -51,23 +51,23 @@ async def succession(old: int, new: int, out: str, *options: str) -> Ran:
 
 
 async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(roots: list[Ed25519Signer]) -> None:
-    ran = await succession(0, 1, "once.bin")
+    ran = await rotation(0, 1, "once.bin")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.strip() == roots[1].public_key.hex()
-    ran = await succession(1, 2, "twice.bin", "--chain", "once.bin", "-o", "json")
+    ran = await rotation(1, 2, "twice.bin", "--chain", "once.bin", "-o", "json")
     assert json.loads(ran.out)["rootPublicKey"] == roots[2].public_key.hex()
     chain = read_chain(content("twice.bin"))
-    assert root_keys_in_chain(chain.successions) == [root.public_key for root in roots]
+    assert root_keys_in_chain(chain.rotations) == [root.public_key for root in roots]
 
 
 async def test_a_ceremony_with_the_wrong_keys_or_files_writes_nothing(roots: list[Ed25519Signer]) -> None:
-    assert (await succession(1, 2, "out.bin")).exit_code == ExitCode.USAGE
-    assert (await succession(0, 0, "out.bin")).exit_code == ExitCode.USAGE
-    assert (await succession(0, 1, "out.bin", "--chain", "genesis.bin")).exit_code != ExitCode.OK
+    assert (await rotation(1, 2, "out.bin")).exit_code == ExitCode.USAGE
+    assert (await rotation(0, 0, "out.bin")).exit_code == ExitCode.USAGE
+    assert (await rotation(0, 1, "out.bin", "--chain", "genesis.bin")).exit_code != ExitCode.OK
     assert not is_there("out.bin")
-    await succession(0, 1, "out.bin")
+    await rotation(0, 1, "out.bin")
     before = content("out.bin")
-    again = await succession(0, 2, "out.bin")
+    again = await rotation(0, 2, "out.bin")
     assert again.exit_code != ExitCode.OK
     assert content("out.bin") == before
 
@@ -78,12 +78,12 @@ async def test_encrypted_key_prompts_for_its_passphrase(
     key, passphrase = SigningKey.generate(), b"correct horse battery"
     put("root-3.pem", to_pem(key, passphrase))
     monkeypatch.setattr("click.prompt", lambda *_, **__: passphrase.decode())
-    ran = await succession(0, 3, "out.bin")
+    ran = await rotation(0, 3, "out.bin")
     assert ran.out.strip() == key.public_key().public_bytes_raw().hex()
 
 
 async def test_a_chain_is_verified_without_a_controller(roots: list[Ed25519Signer]) -> None:
-    await succession(0, 1, "once.bin")
+    await rotation(0, 1, "once.bin")
     for root in roots[:2]:
         ran = await ctl("pki", "root", "verify", "once.bin", "--root-key", root.public_key.hex())
         assert ran.exit_code == ExitCode.OK
@@ -95,13 +95,13 @@ async def test_a_chain_is_verified_without_a_controller(roots: list[Ed25519Signe
     put("forged.bin", bytes(data))
     ran = await ctl("pki", "root", "verify", "forged.bin")
     assert ran.exit_code == ExitCode.NOT_INTACT
-    assert "ROOT_SUCCESSION_SIGNATURE_INVALID" in ran.err
+    assert "ROOT_KEY_ROTATION_SIGNATURE_INVALID" in ran.err
 
 
 async def test_a_chain_is_published_as_a_whole(
     roots: list[Ed25519Signer], serve: Serve, controller: ScriptedController
 ) -> None:
-    await succession(0, 1, "once.bin")
+    await rotation(0, 1, "once.bin")
     receipt = receipt_pb2.WriteReceipt(controller="global-control", domain="global")
     reply = signing_key_pb2.PublishRootChainResponse(published_count=1, receipt=receipt)
     controller.on(signing_key_pb2.PublishRootChainRequest, reply)
@@ -120,7 +120,7 @@ async def test_a_chain_is_published_as_a_whole(
 async def test_a_controllers_chain_is_shown_and_written(
     roots: list[Ed25519Signer], serve: Serve, controller: ScriptedController
 ) -> None:
-    chain = signing_key_pb2.RootChain(successions=[sign_succession([], bytes(32), roots[0], roots[1])])
+    chain = signing_key_pb2.RootChain(rotations=[sign_rotation([], bytes(32), roots[0], roots[1])])
     reply = signing_key_pb2.GetRootChainResponse(
         configured_public_key=roots[0].public_key, current_public_key=roots[1].public_key, chain=chain
     )
@@ -142,13 +142,13 @@ async def test_a_controllers_chain_is_shown_and_written(
 async def test_root_chain_is_shown_and_extracted_from_a_bundle(roots: list[Ed25519Signer], tmp_path: Path) -> None:
     export = Export(tmp_path)
     head = export.head()
-    head.root_chain.append(sign_succession([], bytes(32), roots[0], roots[1]))
+    head.root_chain.append(sign_rotation([], bytes(32), roots[0], roots[1]))
     export.head = lambda: head  # type: ignore[method-assign]
     [path] = export.written()
     ran = await ctl("bundle", "inspect", str(path), "--root-chain", "out.bin")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert roots[1].public_key.hex() in ran.out.replace("\n", "")
-    assert read_chain(content("out.bin")).successions[0] == head.root_chain[0]
+    assert read_chain(content("out.bin")).rotations[0] == head.root_chain[0]
     key = export.region.signer.public_key.hex()
     ran = await ctl("bundle", "verify", str(path), "--exporter-key", key)
     assert ran.exit_code == ExitCode.OK, ran.err

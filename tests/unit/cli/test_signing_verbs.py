@@ -12,7 +12,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope, read_statement
-from souverix.trust.evidence.pins import apply_successions, read_pins
+from souverix.trust.evidence.pins import apply_rotations, read_pins
 from souverix.trust.evidence.release_statements import PrivateKey, read_release_statement
 from tests.signers import Signer, pins
 from tests.unit.cli.scripted import Ran, ctl
@@ -67,7 +67,7 @@ async def test_bad_input_signs_nothing(here: Path, words: tuple[str, ...], cause
     assert (cause in ran.err, (here / "out").exists()) == (True, False), ran.err
 
 
-async def test_each_owner_signs_a_succession_once(here: Path) -> None:
+async def test_each_owner_signs_a_rotation_once(here: Path) -> None:
     alice, bob, carol, vendor = map(Signer, ("alice", "bob", "carol", "vendor"))
     sections = [each.pinned(signs_pins=True) for each in (alice, bob, carol)] + [vendor.pinned("a")]
     for name, generation, threshold in (("1", 1, 2), ("2", 2, 2), ("other", 2, 1)):
@@ -84,5 +84,5 @@ async def test_each_owner_signs_a_succession_once(here: Path) -> None:
     assert "contains pins that differ" in (await sign(bob, "other")).err
     for signer in (bob, alice, carol):
         assert "signed by alice, bob: ready to publish" in (await sign(signer)).err
-    last, _ = apply_successions(read_pins((here / "1").read_bytes()), [(here / "out").read_bytes()])
+    last, _ = apply_rotations(read_pins((here / "1").read_bytes()), [(here / "out").read_bytes()])
     assert last.generation == 2

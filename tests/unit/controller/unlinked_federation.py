@@ -12,7 +12,7 @@ from controller.eventlog.port import Log
 from controller.features import audit, conflicts, domains, peers, rollouts
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from souverix.v1 import authority_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
@@ -36,10 +36,10 @@ class Federation:
         await root.write_genesis(self.root)
         return root
 
-    async def rotate_root(self, top: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootSuccession]:
+    async def rotate_root(self, top: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootKeyRotation]:
         """Replaces the first root key, with a call to the API. Returns the chain."""
-        chain = [sign_succession([], top.state.keys.roots.genesis_hash, self.root, new)]
-        request = signing_key_pb2.PublishRootChainRequest(chain=signing_key_pb2.RootChain(successions=chain))
+        chain = [sign_rotation([], top.state.keys.roots.genesis_hash, self.root, new)]
+        request = signing_key_pb2.PublishRootChainRequest(chain=signing_key_pb2.RootChain(rotations=chain))
         await top.api.publish_root_chain(request, as_caller())
         return chain
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
+from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
@@ -14,7 +15,7 @@ from federation.events.chain import build_sealed_runs, chain_start
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.events.incarnations import get_preceding_incarnation
-from federation.rules.root_succession import RootChain, list_genesis_hashes, sign_succession
+from federation.rules.root_key_rotation import RootChain, list_genesis_hashes, sign_rotation
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
 from federation.writes.root_replacement import (
     DOMAINS_PER_COMMIT,
@@ -22,10 +23,9 @@ from federation.writes.root_replacement import (
     is_genesis_pending,
     write_genesis_step,
 )
-from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
-from souverix.v1.signing_key_pb2 import RootSuccession
+from souverix.v1.signing_key_pb2 import RootKeyRotation
 from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
 
 
@@ -40,7 +40,7 @@ def replace_keys(
     root: MemoryController,
     *recorded: Genesis,
     root_key: Ed25519Signer | None = None,
-    chain: Sequence[RootSuccession] = (),
+    chain: Sequence[RootKeyRotation] = (),
 ) -> Genesis:
     root.signer = Ed25519Signer.generate()
     previous = [*(write.body() for write in root.state.siblings(get_genesis_key(ROOT))), *recorded]
@@ -183,8 +183,8 @@ def test_former_root_key_keeps_its_genesis_records_but_signs_no_others() -> None
     root, new_root = root_controller(), Ed25519Signer.generate()
     genesis = replace_keys(root)
     first_hash, *later_hashes = list_genesis_hashes(genesis)
-    rotation = sign_succession((), first_hash, root.root_signer, new_root, later_hashes)
-    root.state_succession(rotation)
+    rotation = sign_rotation((), first_hash, root.root_signer, new_root, later_hashes)
+    root.state_rotation(rotation)
 
     assert RootChain(Ed25519Verifier(), new_root.public_key, [rotation]).is_genesis_valid(genesis)
     for chain in ([], [rotation]):
@@ -199,7 +199,7 @@ def test_root_key_rotation_after_the_backup_survives() -> None:
     root.rotate_root(new_root)
     zone.receive_from(root)
 
-    replace_keys(restored, root_key=new_root, chain=root.state.keys.roots.successions)
+    replace_keys(restored, root_key=new_root, chain=root.state.keys.roots.rotations)
     restored.write_policy(ROOT, "genuine")
     zone.receive_from(restored)
 

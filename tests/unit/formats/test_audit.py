@@ -17,7 +17,7 @@ from controller.sync.bundle.peers import AUDITOR_PEER
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from federation.writes.stream_revocation import last_valid_position, streams_in_subtree
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
@@ -73,7 +73,7 @@ class Tree:
         runs: Iterable[event_pb2.Run] | None = None,
         by: MemoryController | None = None,
         audience: str = AUDITORS,
-        chain: Sequence[signing_key_pb2.RootSuccession] | None = None,
+        chain: Sequence[signing_key_pb2.RootKeyRotation] | None = None,
     ) -> bytes:
         """A file as a controller writes it; of other runs than its own, as one in hostile hands would."""
         by = by or self.root
@@ -82,7 +82,7 @@ class Tree:
             exporter=by.name,
             exporter_domain=by.identity.domain,
             audience=audience,
-            root_chain=by.state.keys.roots.successions if chain is None else chain,
+            root_chain=by.state.keys.roots.rotations if chain is None else chain,
         )
         head.create_time.FromMilliseconds(START_MS)
         head.expire_time.FromMilliseconds(START_MS + 1)
@@ -192,11 +192,11 @@ def test_chain_not_signed_by_the_root_is_rejected(tree: Tree) -> None:
     new, thief = Ed25519Signer.generate(), Ed25519Signer.generate()
     tree.root.rotate_root(new)
     named = tree.root.state.keys.roots.genesis_hash
-    forged = sign_succession([], named, thief, new)
+    forged = sign_rotation([], named, thief, new)
     forged.old_public_key = tree.root_key
-    for chain in ([forged], [*tree.root.state.keys.roots.successions, forged]):
+    for chain in ([forged], [*tree.root.state.keys.roots.rotations, forged]):
         assert tree.refusal(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
-    of_the_thief = sign_succession([], named, thief, Ed25519Signer.generate())
+    of_the_thief = sign_rotation([], named, thief, Ed25519Signer.generate())
     for key in (tree.root_key, new.public_key):
         assert tree.refusal(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
 
@@ -205,10 +205,10 @@ def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
     """Whoever has the old root's key, and exports, cannot have another successor believed beside the stated one."""
     tree.root.rotate_root(Ed25519Signer.generate())
     named = tree.root.state.keys.roots.genesis_hash
-    fork = sign_succession([], named, tree.root.root_signer, Ed25519Signer.generate())
+    fork = sign_rotation([], named, tree.root.root_signer, Ed25519Signer.generate())
     fault = tree.verified(tree.export(chain=[fork])).first_failure
     assert fault is not None
-    assert (fault.status, fault.reason) == (ProofStatus.BROKEN, "ROOT_SUCCESSION_FORKED")
+    assert (fault.status, fault.reason) == (ProofStatus.BROKEN, "ROOT_KEY_ROTATION_FORKED")
 
 
 def test_sync_bundle_is_not_an_audit_export(tree: Tree) -> None:

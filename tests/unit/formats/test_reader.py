@@ -12,7 +12,7 @@ import zstandard
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import MAX_SUCCESSIONS, sign_succession
+from federation.rules.root_key_rotation import MAX_ROTATIONS, sign_rotation
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import HEADER_BYTES, MAGIC, MAX_CONTENT_BYTES, MAX_MANIFEST_BYTES, VERSION, header
 from souverix.internal.v1 import bundle_pb2
@@ -79,8 +79,8 @@ def test_file_truncated_at_any_offset_is_rejected(export: Export, data: bytes) -
 def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     roots = [Ed25519Signer.generate() for _ in range(3)]
-    chain = [sign_succession([], bytes(32), roots[0], roots[1])]
-    chain.append(sign_succession(chain, bytes(32), roots[1], roots[2]))
+    chain = [sign_rotation([], bytes(32), roots[0], roots[1])]
+    chain.append(sign_rotation(chain, bytes(32), roots[1], roots[2]))
     manifest.root_chain.extend(chain)
     assert export.read(export.signed_again(data, manifest)) == export.runs
     cut = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
@@ -90,7 +90,7 @@ def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(export: Export
     named = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
     named.root_chain[0].genesis_hash = bytes(range(32))
     endless = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
-    endless.root_chain.extend([chain[1]] * MAX_SUCCESSIONS)
+    endless.root_chain.extend([chain[1]] * MAX_ROTATIONS)
     for wrong in (cut, forged, named, endless):
         again = export.signed_again(data, wrong)
         assert reason_of(export, again) is BundleErrorReason.ROOT_CHAIN_INVALID

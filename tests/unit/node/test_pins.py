@@ -1,4 +1,4 @@
-"""Storage of pin successions, and pin diagnostics in `check` and `doctor`."""
+"""Storage of pin rotations, and pin diagnostics in `check` and `doctor`."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from pathlib import Path
 from souverix.node.diagnosis.check import find_pin_warnings
 from souverix.node.settings import parse_settings
 from souverix.node.updates.pin_files import OFFERED_FILE
-from souverix.node.work.pins import OfferedSuccessions
+from souverix.node.work.pins import OfferedRotations
 from souverix.trust.documents import message_digest
-from souverix.v1.node_verification_pb2 import PinSuccessions
+from souverix.v1.node_verification_pb2 import PinRotations
 from tests.signers import Signer, pins
 
 
-def test_successions_are_requested_again_only_if_their_file_is_corrupt(tmp_path: Path) -> None:
-    sent = PinSuccessions(documents=[b"one", b"two"])
-    OfferedSuccessions(tmp_path).store(sent)
-    assert OfferedSuccessions(tmp_path).digest() == message_digest(sent)
+def test_rotations_are_requested_again_only_if_their_file_is_corrupt(tmp_path: Path) -> None:
+    sent = PinRotations(documents=[b"one", b"two"])
+    OfferedRotations(tmp_path).store(sent)
+    assert OfferedRotations(tmp_path).digest() == message_digest(sent)
     (tmp_path / OFFERED_FILE).write_text("[1")
-    assert OfferedSuccessions(tmp_path).digest() == message_digest(PinSuccessions())
+    assert OfferedRotations(tmp_path).digest() == message_digest(PinRotations())
 
 
 def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Path) -> None:

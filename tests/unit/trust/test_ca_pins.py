@@ -21,7 +21,7 @@ from souverix.trust.generations import MAX_GENERATION, get_generation, next_gene
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
-from souverix.trust.succession import apply_trust_bundle
+from souverix.trust.root_ca_rotation import apply_trust_bundle
 from souverix.v1.trust_pb2 import TrustBundle
 from tests.certificates import authority_below
 

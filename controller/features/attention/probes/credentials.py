@@ -215,7 +215,7 @@ def check_root(state: FederationState, controller: str, domain: str, now_ms: int
     """Yields a condition if the configured root signing key has been superseded.
 
     Args:
-        state: The replicated state, which contains the root key succession.
+        state: The replicated state, which contains the root key rotation.
         controller: This controller's ID, which becomes the item's subject.
         domain: This controller's domain.
         now_ms: The current time, in milliseconds since the epoch.

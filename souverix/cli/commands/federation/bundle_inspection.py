@@ -74,7 +74,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
                     f"{path} contains no root key chain",
                     "leave trust.root_chain unset until the root key has been rotated",
                 )
-            chain = signing_key_pb2.RootChain(successions=manifest.root_chain)
+            chain = signing_key_pb2.RootChain(rotations=manifest.root_chain)
             write_file(chain_file, chain.SerializeToString(), private=False, replace=False)
 
 

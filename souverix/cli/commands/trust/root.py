@@ -82,19 +82,19 @@ def rotate(session: Session, genesis: Path, old_key: str, new_key: str, chain: P
     souverixctl pki root rotate --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
     """
     bootstrap_record = _parse_file(genesis, MAX_GENESIS_BYTES, read_genesis)
-    successions: Sequence[signing_key_pb2.RootSuccession] = ()
+    rotations: Sequence[signing_key_pb2.RootKeyRotation] = ()
     if chain is not None:
-        successions = _parse_file(chain, MAX_CHAIN_BYTES, read_chain).successions
+        rotations = _parse_file(chain, MAX_CHAIN_BYTES, read_chain).rotations
     try:
-        new_chain = extend_chain(successions, bootstrap_record, _load_root_key(old_key), _load_root_key(new_key))
+        new_chain = extend_chain(rotations, bootstrap_record, _load_root_key(old_key), _load_root_key(new_key))
     except InvalidRootFile as error:
         raise BadInput(
             str(error),
             "check that --old-key is the latest root key, and that --chain and --genesis belong to the same federation",
         ) from error
     _write_chain(out, new_chain)
-    new_public_key = root_keys(new_chain.successions)[-1]
-    outcome = f"root key {len(new_chain.successions)} added; chain written to {out}"
+    new_public_key = root_keys(new_chain.rotations)[-1]
+    outcome = f"root key {len(new_chain.rotations)} added; chain written to {out}"
     if session.output.is_table:
         session.output.line(new_public_key)
         session.output.note(f"{outcome}. Publish the chain, then configure every controller with the new key and chain")
@@ -127,9 +127,9 @@ def chain(session: Session, out: Path | None) -> None:
     souverixctl pki root chain --out root-chain.bin
     """
     reply = session.connection.call(signing_key_pb2.GetRootChainRequest())
-    successions = reply.chain.successions
+    rotations = reply.chain.rotations
     if out is not None:
-        if not successions:
+        if not rotations:
             raise BadInput(
                 "no root key chain to export: the controller has no record of a root key rotation",
                 "leave trust.root_chain unset until the root key has been rotated",
@@ -138,7 +138,7 @@ def chain(session: Session, out: Path | None) -> None:
     trusted_root = reply.configured_public_key.hex()
 
     def show() -> None:
-        _show_root_keys(session, root_keys(successions) or [trusted_root], trusted_root)
+        _show_root_keys(session, root_keys(rotations) or [trusted_root], trusted_root)
         if out is not None:
             session.output.note(f"chain written to {out}")
 
@@ -162,7 +162,7 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
         raise IntegrityError(
             f"{file}: {error}", "download the chain again: souverixctl pki root chain --out FILE"
         ) from error
-    roots = root_keys(root_chain.successions)
+    roots = root_keys(root_chain.rotations)
     trusted_root = root_key.hex() if root_key else ""
     if trusted_root and trusted_root not in roots:
         raise IntegrityError(

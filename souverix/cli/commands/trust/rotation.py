@@ -34,7 +34,7 @@ from souverix.trust.ca import IssuingCa, verify_csr
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_der, to_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import TrustFiles, write_file
-from souverix.trust.succession import sign_succession
+from souverix.trust.root_ca_rotation import sign_rotation
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import Rotation
 
@@ -137,7 +137,7 @@ def start(
             raise BadInput("--new-root requires the current root CA, which must sign its successor", "add --ca-dir DIR")
         successor = load_ca(next_root, next_passphrase)
         current_ca = parse_der(_fetch_rotation(session, domain).certificates[0])
-        request.new_root.succession.CopyFrom(sign_succession(signer, successor.certificate))
+        request.new_root.rotation.CopyFrom(sign_rotation(signer, successor.certificate))
         request.new_root.ca_certificate = to_der(successor.issue_successor(current_ca.public_key(), current_ca, _now()))
     reply = send(session, request, option_values)
     if signer is not None and reply.receipt.domain and not reply.rotation.state.signed:

@@ -30,7 +30,7 @@ from souverix.settings.options import combined, option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, Envelope, is_envelope_signed_by, read_envelope
-from souverix.trust.evidence.pins import SUCCESSION_TYPE, read_pins, read_succession
+from souverix.trust.evidence.pins import ROTATION_TYPE, read_pins, read_rotation
 from souverix.trust.evidence.release_statements import MAX_COUNTER, ReleaseStatement, sign_envelope, sign_release
 from souverix.trust.files import write_file
 from souverix.v1 import artifact_pb2
@@ -163,9 +163,9 @@ def sign_pins(session: Session, file: Path, previous: Path, key_file: str, passp
     key = load_private_key(key_file, passphrase)
     if not any(signer.signs_pins and signer.key == key.public_key() for signer in old_pins.signers.values()):
         raise BadInput(f"{key_file} is not the key of a signer with signs_pins in {previous}")
-    envelope = Envelope(SUCCESSION_TYPE, text, ())
+    envelope = Envelope(ROTATION_TYPE, text, ())
     if out.exists():
-        envelope, _ = _parse_file(out, read_succession)
+        envelope, _ = _parse_file(out, read_rotation)
         if envelope.payload != text:
             raise BadInput(
                 f"{out} already contains pins that differ from {file}",
@@ -176,7 +176,7 @@ def sign_pins(session: Session, file: Path, previous: Path, key_file: str, passp
         for signature in envelope.signatures[: old_pins.threshold - 1]
         if not is_envelope_signed_by(replace(envelope, signatures=(signature,)), key.public_key())
     ]
-    document = sign_envelope(SUCCESSION_TYPE, text, key, other_signatures)
+    document = sign_envelope(ROTATION_TYPE, text, key, other_signatures)
     signers = old_pins.find_valid_signers(read_envelope(document))
     if len(signers) > len(old_pins.find_valid_signers(envelope)):
         write_file(out, document, private=False)
@@ -192,23 +192,23 @@ def sign_pins(session: Session, file: Path, previous: Path, key_file: str, passp
 @option("--domain DOMAIN", "Publish to the nodes in this domain and its subdomains.", required=True)
 @options.write_options
 def publish_pins(session: Session, file: Path, domain: str, **option_values: Any) -> None:
-    """Add a pin succession to a domain's supply policy. Each node accepts it only if its current pins authorize it.
+    """Add a pin rotation to a domain's supply policy. Each node accepts it only if its current pins authorize it.
 
     \b
     souverixctl pki pins publish pins-2.json --domain global
     """
-    document, (_, pins) = _parse_file(file, lambda data: (data, read_succession(data)))
+    document, (_, pins) = _parse_file(file, lambda data: (data, read_rotation(data)))
     name = options.full_name(POLICIES.names, domain, POLICIES.list_command)
     option_values = with_fingerprint(option_values, name, document)
 
-    def add_succession() -> Any:
+    def add_rotation() -> Any:
         _, policy = POLICIES.fetch(session, name)
         updated_policy = artifact_pb2.SupplyPolicy(name=name, etag=policy.etag)
-        updated_policy.spec.pin_successions.extend(dict.fromkeys([*policy.spec.pin_successions, document]))
-        return POLICIES.update(session, updated_policy, ["spec.pin_successions"], option_values)
+        updated_policy.spec.pin_rotations.extend(dict.fromkeys([*policy.spec.pin_rotations, document]))
+        return POLICIES.update(session, updated_policy, ["spec.pin_rotations"], option_values)
 
     outcome = f"generation {pins.generation} of pin set {pins.name} published in {domain}"
-    present_write(session, retry_on_etag_mismatch(add_succession), outcome)
+    present_write(session, retry_on_etag_mismatch(add_rotation), outcome)
 
 
 def _parse_file(path: Path, parse: Callable[[bytes], T]) -> T:

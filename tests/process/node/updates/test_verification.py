@@ -15,7 +15,7 @@ import pytest
 from souverix.node.updates import verification
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.pin_files import OFFERED_FILE, encode_successions
+from souverix.node.updates.pin_files import OFFERED_FILE, encode_rotations
 from souverix.node.updates.records import (
     RESTART_PREFIX,
     ComponentRecord,
@@ -34,7 +34,7 @@ from souverix.node.updates.work_directory import migrate_verification_state
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
 from tests.images import Blobs
-from tests.signers import Signer, pins, succession
+from tests.signers import Signer, pins, rotation
 from tools.lab.layers import layer
 
 OWNER, NEXT = Signer("owner"), Signer("next")
@@ -111,9 +111,9 @@ class Node:
     def fetched(self, digest: str) -> Path:
         return self.directory / "payloads" / digest.removeprefix("sha256:")
 
-    def offer(self, *successions: bytes) -> None:
+    def offer(self, *rotations: bytes) -> None:
         (self.state_dir / OFFERED_FILE).unlink(missing_ok=True)
-        encoded = encode_successions(each.decode() for each in successions)
+        encoded = encode_rotations(each.decode() for each in rotations)
         (self.state_dir / OFFERED_FILE).write_bytes(encoded)
 
     def run(self, target: Target | None = None) -> str:
@@ -263,7 +263,7 @@ def test_update_staged_before_signers_were_pinned_is_not_verified(node: Node) ->
 
 
 def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
-    node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    node.offer(rotation(pins(NEXT.pinned("app"), generation=2), [OWNER]))
     assert (node.run(), node.report.grade) == ("2", VerificationGrade.NONE)
     node.run(node.release("2", 2, NEXT))
     assert (node.report.grade, node.report.signer, node.read("calls")) == (VerificationGrade.STATEMENT, "next", "")
@@ -296,11 +296,11 @@ def test_service_inherits_the_counter_from_the_agent_process(node: Node) -> None
     assert node.run(node.release("1", 1)) == "2"
 
 
-def test_key_succession_stays_active_when_later_withheld(node: Node) -> None:
+def test_key_rotation_stays_active_when_later_withheld(node: Node) -> None:
     assert node.run(node.release("3", 3, NEXT)) == "2"
-    node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    node.offer(rotation(pins(NEXT.pinned("app"), generation=2), [OWNER]))
     assert node.run() == "3"
-    node.offer(succession(pins(OWNER.pinned("app"), generation=2), [OWNER]))
+    node.offer(rotation(pins(OWNER.pinned("app"), generation=2), [OWNER]))
     node.start()
     assert node.run(node.release("4", 4)) == "3"
     assert node.report.pins.generation == 2

@@ -1,4 +1,4 @@
-"""Tests that the configured root key and succession chain are checked against the event log at startup."""
+"""Tests that the configured root key and rotation chain are checked against the event log at startup."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from controller.config.sections import ConfigError, TrustSection
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
@@ -24,11 +24,11 @@ def trust(root: Ed25519Signer, chain: Path | str) -> TrustSection:
 
 def test_chain_loads_with_any_of_its_roots(tmp_path: Path) -> None:
     old, new, other = (Ed25519Signer.generate() for _ in range(3))
-    chain = signing_key_pb2.RootChain(successions=[sign_succession([], bytes(32), old, new)])
+    chain = signing_key_pb2.RootChain(rotations=[sign_rotation([], bytes(32), old, new)])
     path = tmp_path / "root-chain.bin"
     path.write_bytes(chain.SerializeToString())
     for root in (old, new):
-        assert read_root_chain(trust(root, path)) == tuple(chain.successions)
+        assert read_root_chain(trust(root, path)) == tuple(chain.rotations)
     assert read_root_chain(trust(new, "")) == ()
     with pytest.raises(ConfigError, match=r"is not in trust\.root_chain"):
         read_root_chain(trust(other, path))
@@ -45,9 +45,9 @@ def test_invalid_chain_is_a_configuration_error(tmp_path: Path) -> None:
             read_root_chain(trust(root, path))
 
 
-def chain_file(directory: Path, chain: Sequence[signing_key_pb2.RootSuccession]) -> Path:
+def chain_file(directory: Path, chain: Sequence[signing_key_pb2.RootKeyRotation]) -> Path:
     path = directory / "root-chain.bin"
-    path.write_bytes(signing_key_pb2.RootChain(successions=chain).SerializeToString())
+    path.write_bytes(signing_key_pb2.RootChain(rotations=chain).SerializeToString())
     return path
 
 
@@ -82,7 +82,7 @@ async def test_chain_that_forks_from_the_log_is_a_configuration_error(tmp_path: 
         top = await federation.start_root()
         await federation.rotate_root(top, Ed25519Signer.generate())
         named = top.state.keys.roots.genesis_hash
-        fork = sign_succession([], named, federation.root, Ed25519Signer.generate())
+        fork = sign_rotation([], named, federation.root, Ed25519Signer.generate())
         await top.stop()
         give(top, federation.root, chain_file(tmp_path, [fork]))
         with pytest.raises(ConfigError, match="conflicts with the root keys in the event log"):

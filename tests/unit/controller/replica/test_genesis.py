@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
-from federation.rules.root_succession import genesis_message
+from federation.rules.root_key_rotation import genesis_message
 from federation.state.state import FederationState
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2

@@ -1,4 +1,4 @@
-"""Signer pins and the signed successions that update them."""
+"""Signer pins and the signed rotations that update them."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from itertools import permutations
 
 import pytest
 
-from souverix.trust.evidence.pins import MAX_PINS_BYTES, apply_successions, read_pins
-from tests.signers import Signer, pinned, pins, succession
+from souverix.trust.evidence.pins import MAX_PINS_BYTES, apply_rotations, read_pins
+from tests.signers import Signer, pinned, pins, rotation
 
 ALICE, BOB, CAROL, DAVE, VENDOR = map(Signer, ("alice", "bob", "carol", "dave", "vendor"))
 
@@ -26,16 +26,16 @@ def test_key_is_valid_only_for_its_components() -> None:
     assert read_pins(pins(VENDOR.pinned("*")).encode()).covers("other")
 
 
-def test_successions_are_accepted_in_any_order_up_to_the_first_gap() -> None:
+def test_rotations_are_accepted_in_any_order_up_to_the_first_gap() -> None:
     chain = [
-        succession(generation(2, BOB, CAROL, DAVE), [ALICE, BOB]),
-        succession(generation(3, CAROL, DAVE), [DAVE, CAROL]),
-        succession(generation(4, ALICE, DAVE), [CAROL, DAVE]),
+        rotation(generation(2, BOB, CAROL, DAVE), [ALICE, BOB]),
+        rotation(generation(3, CAROL, DAVE), [DAVE, CAROL]),
+        rotation(generation(4, ALICE, DAVE), [CAROL, DAVE]),
     ]
     for order in permutations(chain):
-        last, followed = apply_successions(FIRST, [b"\xff", b"[]", *order])
+        last, followed = apply_rotations(FIRST, [b"\xff", b"[]", *order])
         assert (last.generation, followed) == (4, chain)
-    assert apply_successions(FIRST, chain[1:]) == (FIRST, [])
+    assert apply_rotations(FIRST, chain[1:]) == (FIRST, [])
 
 
 @pytest.mark.parametrize(
@@ -51,14 +51,14 @@ def test_successions_are_accepted_in_any_order_up_to_the_first_gap() -> None:
     ],
     ids=["too few", "one twice", "a vendor", "the new", "the same", "a gap", "other pins"],
 )
-def test_invalid_successions_are_not_applied(text: str, signers: list[Signer]) -> None:
-    assert apply_successions(FIRST, [succession(text, signers)]) == (FIRST, [])
+def test_invalid_rotations_are_not_applied(text: str, signers: list[Signer]) -> None:
+    assert apply_rotations(FIRST, [rotation(text, signers)]) == (FIRST, [])
 
 
 def test_removed_signers_cannot_sign_an_alternative_history() -> None:
-    honest = succession(generation(2, CAROL, DAVE), [ALICE, BOB])
-    forks = [succession(generation(number, ALICE, BOB), [ALICE, BOB]) for number in (2, 3)]
-    assert apply_successions(FIRST, [honest, *forks])[1] == [honest]
+    honest = rotation(generation(2, CAROL, DAVE), [ALICE, BOB])
+    forks = [rotation(generation(number, ALICE, BOB), [ALICE, BOB]) for number in (2, 3)]
+    assert apply_rotations(FIRST, [honest, *forks])[1] == [honest]
 
 
 @pytest.mark.parametrize(

@@ -194,7 +194,7 @@ def test_superseded_root_key_is_reported_until_the_configuration_is_updated() ->
     [found] = check_root(zone.state, zone.name, ZONE, zone.now_ms)
     assert (found.kind, found.domain, found.subject) == (ROOT_SUPERSEDED, ZONE, f"controllers/{zone.name}")
     assert compute_key_id(new.public_key) in found.message
-    chain = zone.state.keys.roots.successions
+    chain = zone.state.keys.roots.rotations
     again = MemoryController(zone.name, ZONE, new, root_chain=chain)
     again.receive_from(root)
     assert not list(check_root(again.state, again.name, ZONE, again.now_ms))

@@ -20,7 +20,7 @@ from federation.events.aspects import AGENT_KEY, ATTESTATION, POLICY
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from federation.writes import moves
 from souverix.internal.v1 import event_pb2
 from souverix.trust.ca import new_csr, verify_csr
@@ -215,8 +215,8 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
-    chain = [sign_succession([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
-    await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
+    chain = [sign_rotation([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
+    await check("PublishRootChain", "publish", "new_public_key", chain={"rotations": chain})
     await check("PrepareSigningKey", "prepare", f"{top.signer.key_id} ->")
 
 

@@ -1,4 +1,4 @@
-"""Tests the RPCs that publish and show root key successions."""
+"""Tests the RPCs that publish and show root key rotations."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import DomainOutOfScope, FederationError, InvalidWrite, WrongState
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import Federation, federation_in
 
-Chain = Sequence[signing_key_pb2.RootSuccession]
+Chain = Sequence[signing_key_pb2.RootKeyRotation]
 
 
 @pytest.fixture
@@ -26,12 +26,12 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 
 def lengthened(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
     roots = top.state.keys.roots
-    return [*roots.successions, sign_succession(roots.successions, roots.genesis_hash, old, new)]
+    return [*roots.rotations, sign_rotation(roots.rotations, roots.genesis_hash, old, new)]
 
 
 async def state(at: Controller, chain: Chain, **fields: object) -> signing_key_pb2.PublishRootChainResponse:
     request = signing_key_pb2.PublishRootChainRequest(
-        chain=signing_key_pb2.RootChain(successions=chain),
+        chain=signing_key_pb2.RootChain(rotations=chain),
         **fields,  # type: ignore[arg-type]
     )
     reply: signing_key_pb2.PublishRootChainResponse = await at.api.publish_root_chain(request, as_caller())
@@ -57,20 +57,20 @@ async def test_chain_is_published_once_and_audited(federation: Federation) -> No
     assert (await state(top, chain)).published_count == 1
     assert (await state(top, chain)).published_count == 0
     found = await shown(top)
-    assert list(found.chain.successions) == chain
+    assert list(found.chain.rotations) == chain
     assert found.configured_public_key == federation.root.public_key
     assert found.current_public_key == new.public_key
     assert found.genesis_hash == chain[0].genesis_hash
     assert len(top.audited("souverix.v1.SigningKeyService/PublishRootChain")) == 1
 
 
-async def test_longer_chain_publishes_only_its_new_successions(federation: Federation) -> None:
+async def test_longer_chain_publishes_only_its_new_rotations(federation: Federation) -> None:
     top = await federation.start_root()
     second, third, fourth = (Ed25519Signer.generate() for _ in range(3))
     chain = [*await federation.rotate_root(top, second)]
     named = chain[0].genesis_hash
-    chain.append(sign_succession(chain, named, second, third))
-    chain.append(sign_succession(chain, named, third, fourth))
+    chain.append(sign_rotation(chain, named, second, third))
+    chain.append(sign_rotation(chain, named, third, fourth))
     assert (await state(top, chain)).published_count == 2
     assert (await state(top, chain[:1])).published_count == 0
     assert (await shown(top)).current_public_key == fourth.public_key
@@ -82,7 +82,7 @@ async def test_validate_only_writes_nothing(federation: Federation) -> None:
     before = top.state.next_offset
     assert (await state(top, chain, validate_only=True)).published_count == 1
     assert top.state.next_offset == before
-    assert not (await shown(top)).chain.successions
+    assert not (await shown(top)).chain.rotations
 
 
 async def test_retried_request_is_recognized(federation: Federation) -> None:
@@ -97,24 +97,24 @@ async def test_invalid_or_forked_chain_is_rejected(federation: Federation) -> No
     thief, new = Ed25519Signer.generate(), Ed25519Signer.generate()
     good = lengthened(top, federation.root, new)
     assert isinstance(await refused(top, []), InvalidWrite)
-    unsigned = signing_key_pb2.RootSuccession()
+    unsigned = signing_key_pb2.RootKeyRotation()
     unsigned.CopyFrom(good[0])
     unsigned.endorsement = good[0].acceptance
     error = await refused(top, [unsigned])
     assert isinstance(error, InvalidWrite)
-    assert error.metadata["why"] == "ROOT_SUCCESSION_SIGNATURE_INVALID"
+    assert error.metadata["why"] == "ROOT_KEY_ROTATION_SIGNATURE_INVALID"
     assert isinstance(await refused(top, lengthened(top, thief, new)), InvalidWrite)
-    of_another = sign_succession([], bytes(32), federation.root, new)
+    of_another = sign_rotation([], bytes(32), federation.root, new)
     assert isinstance(await refused(top, [of_another]), InvalidWrite)
     await state(top, good)
-    fork = sign_succession([], good[0].genesis_hash, federation.root, thief)
+    fork = sign_rotation([], good[0].genesis_hash, federation.root, thief)
     error = await refused(top, [fork])
     assert isinstance(error, WrongState)
     assert "cannot be replaced" in str(error)
     assert (await shown(top)).current_public_key == new.public_key
 
 
-async def test_child_cannot_publish_successions_but_receives_them(federation: Federation) -> None:
+async def test_child_cannot_publish_rotations_but_receives_them(federation: Federation) -> None:
     top = await federation.start_root()
     zone = await federation.start_below(top, "zone-control", "zone")
     new = Ed25519Signer.generate()

@@ -22,7 +22,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key
-from souverix.trust.succession import summarize_installed_trust
+from souverix.trust.root_ca_rotation import summarize_installed_trust
 from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup

@@ -7,16 +7,16 @@ from datetime import UTC, datetime
 
 from hypothesis import given
 from hypothesis import strategies as st
+from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 from controller.features.rotation import phases
 from controller.features.rotation.phases import RotationPhase, RotationStep
 from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, to_der
 from souverix.trust.keys import new_tls_key
-from souverix.trust.succession import find_reachable_roots, sign_succession
+from souverix.trust.root_ca_rotation import find_reachable_roots, sign_rotation
 from souverix.v1.rotation_pb2 import NewRoot
 from tests.certificates import authority_below
 
@@ -49,7 +49,7 @@ class RootDomain:
         else:
             root, like = a_root(), trust.certificates[0]
             new = NewRoot(
-                succession=sign_succession(signer, root.certificate),
+                rotation=sign_rotation(signer, root.certificate),
                 ca_certificate=to_der(root.issue_successor(like.public_key(), like, NOW)),
             )
             fact = phases.start_root_rotation(trust, "id", 2, stolen_ms, present, new)
@@ -76,10 +76,10 @@ def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(actions: list[Rotatio
             assert not any(map(trust.is_withdrawn, (*trust.certificates, *trust.roots)))
         if not has_lost_a_root:
             first = [domain.roots[0].certificate]
-            assert set(trust.roots) <= find_reachable_roots(first, trust.fact.successions)
+            assert set(trust.roots) <= find_reachable_roots(first, trust.fact.rotations)
 
 
-def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession() -> None:
+def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_rotation() -> None:
     domain = RootDomain()
     before = domain.trust.certificates
     for action in ("root", RotationStep.SWITCH, RotationStep.ROLL_BACK, RotationStep.FINISH):
@@ -87,13 +87,13 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession()
     old, new = (each.certificate for each in domain.roots)
     trust = domain.trust
     assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
-    assert (trust.certificates, trust.roots, list(trust.fact.successions)) == (before, (old,), [])
+    assert (trust.certificates, trust.roots, list(trust.fact.rotations)) == (before, (old,), [])
     assert list(trust.withdrawn) == [compute_certificate_key_hash(new)]
 
 
-def test_compromised_root_signs_no_succession() -> None:
+def test_compromised_root_signs_no_rotation() -> None:
     domain = RootDomain()
     for action in ("root", RotationStep.SWITCH, RotationStep.FINISH, "stolen root"):
         domain.do(action)
-    assert not domain.trust.fact.successions
+    assert not domain.trust.fact.rotations
     assert domain.trust.is_withdrawn(domain.roots[1].certificate)

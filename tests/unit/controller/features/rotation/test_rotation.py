@@ -276,7 +276,7 @@ async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(tr
     await recovered(tree, honest, honest_key)
 
 
-async def test_compromised_root_is_replaced_without_a_succession(tree: Tree, clock: Clock) -> None:
+async def test_compromised_root_is_replaced_without_a_rotation(tree: Tree, clock: Clock) -> None:
     operator, since = tree.operator, StartRotationRequest().compromise_time
     own, agent_key = await tree.add_node(ZONE, "n1")
     thief, key = Operator(tree.federation, ROOT, "mallory"), new_tls_key()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+from souverix.internal.v1.facts_pb2 import TrustReport
 
 from controller.auth.key_proofs import create_proof
 from controller.features.rotation.status import build_rotation_status, read_pending_csr, report_key
@@ -17,7 +18,6 @@ from federation.writes.proposal import Proposal
 from souverix.client import Context
 from souverix.client.client import create_renewer
 from souverix.internal.v1 import sync_pb2_grpc
-from souverix.internal.v1.facts_pb2 import TrustReport
 from souverix.node.join import _is_ca_rotated_out
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
@@ -27,7 +27,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.succession import is_bundle_installed
+from souverix.trust.root_ca_rotation import is_bundle_installed
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import StartRotationRequest

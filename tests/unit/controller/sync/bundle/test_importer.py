@@ -21,7 +21,7 @@ from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_bundle_peer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
@@ -30,7 +30,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import Federation, federation_in
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
-Chain = Sequence[signing_key_pb2.RootSuccession]
+Chain = Sequence[signing_key_pb2.RootKeyRotation]
 ZONE, ZONE_CONTROL = "zone", "zone-control"
 DAY_MS = 86_400_000
 
@@ -55,7 +55,7 @@ class Gap:
         path = ""
         if chain:
             path = str(self.directory / "root-chain.bin")
-            data = signing_key_pb2.RootChain(successions=chain).SerializeToString()
+            data = signing_key_pb2.RootChain(rotations=chain).SerializeToString()
             await asyncio.to_thread(Path(path).write_bytes, data)
         trust = dataclasses.replace(self.zone.config.trust, root_public_key=root.public_key.hex(), root_chain=path)
         self.zone.config = dataclasses.replace(self.zone.config, trust=trust)
@@ -113,7 +113,7 @@ async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
         zone.config = dataclasses.replace(zone.config, parent=parent)
         roots = [federation.root, Ed25519Signer.generate(), Ed25519Signer.generate()]
         chain = await federation.rotate_root(top, roots[1])
-        chain = [*chain, sign_succession(chain, chain[0].genesis_hash, roots[1], roots[2])]
+        chain = [*chain, sign_rotation(chain, chain[0].genesis_hash, roots[1], roots[2])]
         yield Gap(tmp_path, federation, top, zone, roots, chain)
 
 
@@ -124,7 +124,7 @@ async def test_bundle_declares_the_root_chain_and_carries_its_records(gap: Gap) 
     assert list(manifest_of(data).root_chain) == gap.chain[:1]
     assert await gap.imported(path) == controller_pb2.IMPORT_OUTCOME_APPLIED
     roots = gap.zone.state.keys.roots
-    assert list(roots.successions) == gap.chain[:1]
+    assert list(roots.rotations) == gap.chain[:1]
     assert gap.zone.state.authority.get_path(ZONE) == (ROOT, ZONE)
 
 
@@ -142,7 +142,7 @@ async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> No
 async def test_longer_chain_in_a_manifest_is_accepted_but_not_adopted(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     assert await gap.imported(await gap.carried(gap.chain)) == controller_pb2.IMPORT_OUTCOME_APPLIED
-    assert list(gap.zone.state.keys.roots.successions) == gap.chain[:1]
+    assert list(gap.zone.state.keys.roots.rotations) == gap.chain[:1]
 
 
 async def test_exporter_with_an_outdated_chain_is_trusted(gap: Gap) -> None:
@@ -163,7 +163,7 @@ async def test_fork_of_the_known_chain_is_rejected(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     await gap.imported(await gap.carried())
     thief = Ed25519Signer.generate()
-    fork = [sign_succession([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
+    fork = [sign_rotation([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
     assert await gap.refused(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
 
 
@@ -171,8 +171,8 @@ async def test_untrusted_roots_are_rejected(gap: Gap) -> None:
     thief = Ed25519Signer.generate()
     named = gap.chain[0].genesis_hash
     await gap.start_zone(gap.roots[1], gap.chain[:1])
-    by_the_old_root = [sign_succession([], named, gap.roots[0], thief)]
-    of_another_genesis = [sign_succession([], bytes(32), gap.roots[0], gap.roots[1])]
-    of_nobody = [sign_succession([], named, thief, Ed25519Signer.generate())]
+    by_the_old_root = [sign_rotation([], named, gap.roots[0], thief)]
+    of_another_genesis = [sign_rotation([], bytes(32), gap.roots[0], gap.roots[1])]
+    of_nobody = [sign_rotation([], named, thief, Ed25519Signer.generate())]
     for chain in (by_the_old_root, of_another_genesis, of_nobody):
         assert await gap.refused(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"

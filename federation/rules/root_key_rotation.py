@@ -1,10 +1,10 @@
 """Tracks root key rotations, and decides whether the configured root key trusts a genesis.
 
-Each rotation is a *succession* signed by both keys. The old root endorses the new root, and the new root certifies the
+Each rotation is a *rotation* signed by both keys. The old root endorses the new root, and the new root certifies the
 genesis that the first root signed. A controller that is configured with any root key in the chain therefore trusts the
-same genesis. Successions are self-authenticating, so they can come from any source.
+same genesis. Rotations are self-authenticating, so they can come from any source.
 
-A *later genesis* grants a new signing key to the root controller. The current root key must sign it. A succession lists
+A *later genesis* grants a new signing key to the root controller. The current root key must sign it. A rotation lists
 the later genesis records that exist, so that they stay valid although the replaced key can sign no others.
 
 Invariant: the chain only grows, and a root key never has more than one successor.
@@ -26,7 +26,7 @@ ACCEPTANCE_TAG = b"souverix.root.acceptance.v1\0"
 
 #: Maximum chain length, enough for yearly rotation over a system's lifetime. A full chain adds 16 KiB to every bundle
 #: manifest.
-MAX_SUCCESSIONS = 64
+MAX_ROTATIONS = 64
 
 KEY_BYTES = 32
 HASH_BYTES = 32
@@ -36,26 +36,26 @@ ROOT_UNKNOWN = "ROOT_UNKNOWN"
 
 
 class RejectionReason(enum.StrEnum):
-    """Reasons for rejecting a root key succession. The values are part of the API."""
+    """Reasons for rejecting a root key rotation. The values are part of the API."""
 
-    MALFORMED = "ROOT_SUCCESSION_MALFORMED"
-    SIGNATURE_INVALID = "ROOT_SUCCESSION_SIGNATURE_INVALID"
-    OUT_OF_ORDER = "ROOT_SUCCESSION_OUT_OF_ORDER"
-    FORKED = "ROOT_SUCCESSION_FORKED"
-    ROOT_RETURNS = "ROOT_SUCCESSION_ROOT_RETURNS"
-    OTHER_GENESIS = "ROOT_SUCCESSION_OTHER_GENESIS"
-    TOO_MANY = "ROOT_SUCCESSION_TOO_MANY"
+    MALFORMED = "ROOT_KEY_ROTATION_MALFORMED"
+    SIGNATURE_INVALID = "ROOT_KEY_ROTATION_SIGNATURE_INVALID"
+    OUT_OF_ORDER = "ROOT_KEY_ROTATION_OUT_OF_ORDER"
+    FORKED = "ROOT_KEY_ROTATION_FORKED"
+    ROOT_RETURNS = "ROOT_KEY_ROTATION_ROOT_RETURNS"
+    OTHER_GENESIS = "ROOT_KEY_ROTATION_OTHER_GENESIS"
+    TOO_MANY = "ROOT_KEY_ROTATION_TOO_MANY"
     FOREIGN = "ROOT_CHAIN_FOREIGN"
 
 
 _DESCRIPTIONS: Final = {
     RejectionReason.MALFORMED: "malformed key, hash or sequence number",
     RejectionReason.SIGNATURE_INVALID: "missing a valid signature from the old or the new root key",
-    RejectionReason.OUT_OF_ORDER: "does not follow the previous succession",
+    RejectionReason.OUT_OF_ORDER: "does not follow the previous rotation",
     RejectionReason.FORKED: "the old root key already has a different successor",
     RejectionReason.ROOT_RETURNS: "the new root key was already used earlier in the chain",
     RejectionReason.OTHER_GENESIS: "refers to the genesis of a different federation",
-    RejectionReason.TOO_MANY: f"too many successions (limit {MAX_SUCCESSIONS})",
+    RejectionReason.TOO_MANY: f"too many rotations (limit {MAX_ROTATIONS})",
     RejectionReason.FOREIGN: "does not include the configured root key",
 }
 
@@ -74,11 +74,11 @@ class RootChainMismatch(enum.Enum):
 class InvalidRootChain(Exception):
     """The root key chain is invalid or does not include the configured root key.
 
-    `number` is the 1-based position of the first invalid succession, or 0 if the error concerns the whole chain.
+    `number` is the 1-based position of the first invalid rotation, or 0 if the error concerns the whole chain.
     """
 
     def __init__(self, rejection: RejectionReason, number: int = 0) -> None:
-        prefix = f"invalid root key succession {number}" if number else "invalid root key chain"
+        prefix = f"invalid root key rotation {number}" if number else "invalid root key chain"
         super().__init__(f"{prefix}: {_DESCRIPTIONS[rejection]}")
         self.rejection = rejection
         self.number = number
@@ -113,60 +113,60 @@ def list_genesis_hashes(genesis: facts_pb2.Genesis) -> list[bytes]:
     return [*genesis.previous_hashes, genesis_hash(genesis)]
 
 
-def sign_succession(
-    chain: Sequence[signing_key_pb2.RootSuccession],
+def sign_rotation(
+    chain: Sequence[signing_key_pb2.RootKeyRotation],
     genesis_digest: bytes,
     old_signer: RootSigner,
     new_signer: RootSigner,
     later_digests: Sequence[bytes] = (),
-) -> signing_key_pb2.RootSuccession:
-    """Creates the next root key succession, signed by both keys. Use `check_chain` to verify the result.
+) -> signing_key_pb2.RootKeyRotation:
+    """Creates the next root key rotation, signed by both keys. Use `check_chain` to verify the result.
 
     Args:
-        chain: The existing successions, oldest first.
+        chain: The existing rotations, oldest first.
         genesis_digest: The `genesis_hash` of the federation.
         old_signer: The current root key.
         new_signer: The root key that replaces it.
         later_digests: The `genesis_hash` of each later genesis.
     """
-    succession = signing_key_pb2.RootSuccession(
+    rotation = signing_key_pb2.RootKeyRotation(
         number=len(chain) + 1,
         old_public_key=old_signer.public_key,
         new_public_key=new_signer.public_key,
         genesis_hash=genesis_digest,
         later_genesis_hashes=later_digests,
     )
-    succession.endorsement = old_signer.sign(ENDORSEMENT_TAG + _signed_bytes(succession))
-    succession.acceptance = new_signer.sign(ACCEPTANCE_TAG + _signed_bytes(succession))
-    return succession
+    rotation.endorsement = old_signer.sign(ENDORSEMENT_TAG + _signed_bytes(rotation))
+    rotation.acceptance = new_signer.sign(ACCEPTANCE_TAG + _signed_bytes(rotation))
+    return rotation
 
 
-def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccession]) -> None:
-    """Verifies every succession in a root key chain. Raises `InvalidRootChain` if the chain is invalid."""
-    if len(chain) > MAX_SUCCESSIONS:
+def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootKeyRotation]) -> None:
+    """Verifies every rotation in a root key chain. Raises `InvalidRootChain` if the chain is invalid."""
+    if len(chain) > MAX_ROTATIONS:
         raise InvalidRootChain(RejectionReason.TOO_MANY)
-    for index, succession in enumerate(chain):
-        rejection = _check_succession(verifier, chain[:index], succession)
+    for index, rotation in enumerate(chain):
+        rejection = _check_rotation(verifier, chain[:index], rotation)
         if rejection is not None:
             raise InvalidRootChain(rejection, index + 1)
 
 
-def root_keys_in_chain(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[bytes]:
+def root_keys_in_chain(chain: Sequence[signing_key_pb2.RootKeyRotation]) -> list[bytes]:
     """Returns the root public keys in a chain, oldest first."""
-    return [first_succession.old_public_key for first_succession in chain[:1]] + [
-        succession.new_public_key for succession in chain
+    return [first_rotation.old_public_key for first_rotation in chain[:1]] + [
+        rotation.new_public_key for rotation in chain
     ]
 
 
 class RootChain:
-    """The configured root key and its known chain of successions.
+    """The configured root key and its known chain of rotations.
 
-    `configured_chain` contains the successions that are known before any event is read. Raises `InvalidRootChain` if
+    `configured_chain` contains the rotations that are known before any event is read. Raises `InvalidRootChain` if
     that chain is invalid or does not include `root_key`.
     """
 
     def __init__(
-        self, verifier: Verifier, root_key: bytes, configured_chain: Sequence[signing_key_pb2.RootSuccession] = ()
+        self, verifier: Verifier, root_key: bytes, configured_chain: Sequence[signing_key_pb2.RootKeyRotation] = ()
     ) -> None:
         check_chain(verifier, configured_chain)
         if configured_chain and root_key not in root_keys_in_chain(configured_chain):
@@ -176,11 +176,11 @@ class RootChain:
         #: Hash of the first genesis, or empty if there is none yet.
         self.genesis_hash = b""
         self.verifier = verifier
-        self._chain: list[signing_key_pb2.RootSuccession] = list(configured_chain)
+        self._chain: list[signing_key_pb2.RootKeyRotation] = list(configured_chain)
 
     @property
-    def successions(self) -> tuple[signing_key_pb2.RootSuccession, ...]:
-        """All known successions, in order."""
+    def rotations(self) -> tuple[signing_key_pb2.RootKeyRotation, ...]:
+        """All known rotations, in order."""
         return tuple(self._chain)
 
     @property
@@ -193,67 +193,67 @@ class RootChain:
         """Identifies the configured root and chain. Data derived under another configuration must not be reused."""
         parts = [
             self.root_key.hex(),
-            *(hashlib.sha256(_signed_bytes(succession)).hexdigest() for succession in self.configured_chain),
+            *(hashlib.sha256(_signed_bytes(rotation)).hexdigest() for rotation in self.configured_chain),
         ]
         return " ".join(parts)
 
     def is_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
         """Returns whether the configured root key certifies `genesis`.
 
-        After a rotation, a former root key certifies only the genesis records that its succession refers to.
+        After a rotation, a former root key certifies only the genesis records that its rotation refers to.
         """
         if genesis.previous_hashes:
             return self._is_later_genesis_valid(genesis)
         if not self._chain:
             return self.verifier.verify(self.root_key, genesis_message(genesis), genesis.signature)
-        first_succession = self._chain[0]
-        return genesis_hash(genesis) == first_succession.genesis_hash and self.verifier.verify(
-            first_succession.old_public_key, genesis_message(genesis), genesis.signature
+        first_rotation = self._chain[0]
+        return genesis_hash(genesis) == first_rotation.genesis_hash and self.verifier.verify(
+            first_rotation.old_public_key, genesis_message(genesis), genesis.signature
         )
 
     def _is_later_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
-        successions = genesis.successions
+        rotations = genesis.rotations
         first_hash = self._chain[0].genesis_hash if self._chain else self.genesis_hash
-        if first_hash not in (b"", genesis.previous_hashes[0]) or self.find_mismatch(successions):
+        if first_hash not in (b"", genesis.previous_hashes[0]) or self.find_mismatch(rotations):
             return False
-        if len(successions) < len(self._chain):
-            rotation = self._chain[len(successions)]
+        if len(rotations) < len(self._chain):
+            rotation = self._chain[len(rotations)]
             if genesis_hash(genesis) not in rotation.later_genesis_hashes:
                 return False
             signing_key = rotation.old_public_key
         else:
-            signing_key = successions[-1].new_public_key if successions else self.root_key
+            signing_key = rotations[-1].new_public_key if rotations else self.root_key
         try:
-            check_chain(self.verifier, successions)
+            check_chain(self.verifier, rotations)
         except InvalidRootChain:
             return False
         return self.verifier.verify(signing_key, genesis_message(genesis), genesis.signature)
 
     def adopt(self, genesis: facts_pb2.Genesis) -> None:
-        """Records the federation's identity and the successions from a valid genesis."""
+        """Records the federation's identity and the rotations from a valid genesis."""
         self.genesis_hash = list_genesis_hashes(genesis)[0]
-        self._chain += genesis.successions[len(self._chain) :]
+        self._chain += genesis.rotations[len(self._chain) :]
 
-    def rejection_reason(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
+    def rejection_reason(self, rotation: signing_key_pb2.RootKeyRotation) -> RejectionReason | None:
         """Returns why a root key rotation is invalid, or None if it extends the chain or is already in the chain."""
-        number, chain_length = succession.number, len(self._chain)
+        number, chain_length = rotation.number, len(self._chain)
         predecessors = self._chain[: number - 1] if 0 < number <= chain_length else self._chain
-        rejection = _check_succession(self.verifier, predecessors, succession)
+        rejection = _check_rotation(self.verifier, predecessors, rotation)
         if rejection is not None:
             return rejection
         if number <= chain_length:
-            is_same = _signed_bytes(self._chain[number - 1]) == _signed_bytes(succession)
+            is_same = _signed_bytes(self._chain[number - 1]) == _signed_bytes(rotation)
             return None if is_same else RejectionReason.FORKED
-        return None if predecessors else self._check_first(succession)
+        return None if predecessors else self._check_first(rotation)
 
-    def add(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
-        """Appends a succession unless it is already known. Returns the rejection reason, or None if it is valid."""
-        rejection = self.rejection_reason(succession)
-        if rejection is None and succession.number > len(self._chain):
-            self._chain.append(succession)
+    def add(self, rotation: signing_key_pb2.RootKeyRotation) -> RejectionReason | None:
+        """Appends a rotation unless it is already known. Returns the rejection reason, or None if it is valid."""
+        rejection = self.rejection_reason(rotation)
+        if rejection is None and rotation.number > len(self._chain):
+            self._chain.append(rotation)
         return rejection
 
-    def find_mismatch(self, other_chain: Sequence[signing_key_pb2.RootSuccession]) -> RootChainMismatch | None:
+    def find_mismatch(self, other_chain: Sequence[signing_key_pb2.RootKeyRotation]) -> RootChainMismatch | None:
         """Returns how `other_chain` conflicts with this chain, or None. It must already have passed `check_chain`."""
         if not other_chain:
             return None
@@ -274,54 +274,54 @@ class RootChain:
             return None
         return RootChainMismatch.FORKED if self.genesis_hash else RootChainMismatch.NEEDED_HERE
 
-    def _check_first(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
-        """Checks that the first succession starts at the configured root key and refers to the active genesis."""
-        if succession.old_public_key != self.root_key:
+    def _check_first(self, rotation: signing_key_pb2.RootKeyRotation) -> RejectionReason | None:
+        """Checks that the first rotation starts at the configured root key and refers to the active genesis."""
+        if rotation.old_public_key != self.root_key:
             return RejectionReason.OUT_OF_ORDER
-        if self.genesis_hash and succession.genesis_hash != self.genesis_hash:
+        if self.genesis_hash and rotation.genesis_hash != self.genesis_hash:
             return RejectionReason.OTHER_GENESIS
         return None
 
 
-def _check_succession(
-    verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccession], succession: signing_key_pb2.RootSuccession
+def _check_rotation(
+    verifier: Verifier, chain: Sequence[signing_key_pb2.RootKeyRotation], rotation: signing_key_pb2.RootKeyRotation
 ) -> RejectionReason | None:
-    """Returns the reason why `succession` cannot be appended to `chain`, or None if it can."""
-    old_key, new_key = succession.old_public_key, succession.new_public_key
+    """Returns the reason why `rotation` cannot be appended to `chain`, or None if it can."""
+    old_key, new_key = rotation.old_public_key, rotation.new_public_key
     if not (
-        succession.number
+        rotation.number
         and len(old_key) == len(new_key) == KEY_BYTES
-        and len(succession.genesis_hash) == HASH_BYTES
-        and all(len(digest) == HASH_BYTES for digest in succession.later_genesis_hashes)
+        and len(rotation.genesis_hash) == HASH_BYTES
+        and all(len(digest) == HASH_BYTES for digest in rotation.later_genesis_hashes)
     ):
         return RejectionReason.MALFORMED
-    if succession.number > MAX_SUCCESSIONS:
+    if rotation.number > MAX_ROTATIONS:
         return RejectionReason.TOO_MANY
-    signed_bytes = _signed_bytes(succession)
+    signed_bytes = _signed_bytes(rotation)
     if not (
-        verifier.verify(old_key, ENDORSEMENT_TAG + signed_bytes, succession.endorsement)
-        and verifier.verify(new_key, ACCEPTANCE_TAG + signed_bytes, succession.acceptance)
+        verifier.verify(old_key, ENDORSEMENT_TAG + signed_bytes, rotation.endorsement)
+        and verifier.verify(new_key, ACCEPTANCE_TAG + signed_bytes, rotation.acceptance)
     ):
         return RejectionReason.SIGNATURE_INVALID
     if old_key in root_keys_in_chain(chain)[:-1] and signed_bytes not in map(_signed_bytes, chain):
         return RejectionReason.FORKED
-    if succession.number != len(chain) + 1 or (chain and chain[-1].new_public_key != old_key):
+    if rotation.number != len(chain) + 1 or (chain and chain[-1].new_public_key != old_key):
         return RejectionReason.OUT_OF_ORDER
     if new_key == old_key or new_key in root_keys_in_chain(chain):
         return RejectionReason.ROOT_RETURNS
-    if chain and chain[0].genesis_hash != succession.genesis_hash:
+    if chain and chain[0].genesis_hash != rotation.genesis_hash:
         return RejectionReason.OTHER_GENESIS
     return None
 
 
-def _signed_bytes(succession: signing_key_pb2.RootSuccession) -> bytes:
+def _signed_bytes(rotation: signing_key_pb2.RootKeyRotation) -> bytes:
     """Returns the bytes that both root keys sign, excluding the domain separation tag."""
     return b"".join(
         (
-            succession.number.to_bytes(4, "big"),
-            succession.old_public_key,
-            succession.new_public_key,
-            succession.genesis_hash,
-            *succession.later_genesis_hashes,
+            rotation.number.to_bytes(4, "big"),
+            rotation.old_public_key,
+            rotation.new_public_key,
+            rotation.genesis_hash,
+            *rotation.later_genesis_hashes,
         )
     )

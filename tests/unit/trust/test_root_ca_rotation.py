@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from souverix.trust import succession
+from souverix.trust import root_ca_rotation
 from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.succession import (
+from souverix.trust.root_ca_rotation import (
     apply_trust_bundle,
     is_bundle_installed,
     must_renew,
     select_trusted_roots,
-    sign_succession,
+    sign_rotation,
     summarize_installed_trust,
     write_credentials,
 )
@@ -27,7 +27,7 @@ from tests.certificates import authority_below
 
 NOW = datetime.now(UTC)
 FIRST, SECOND, THIRD, STRANGER = (new_root(new_tls_key(), "fleet.example", "global", NOW) for _ in range(4))
-LINE = [sign_succession(FIRST, SECOND.certificate), sign_succession(SECOND, THIRD.certificate)]
+LINE = [sign_rotation(FIRST, SECOND.certificate), sign_rotation(SECOND, THIRD.certificate)]
 TOP = authority_below(FIRST, "global", NOW)
 ZONE = authority_below(TOP, "zone", NOW)
 
@@ -49,28 +49,28 @@ def under(root: IssuingCa) -> list[bytes]:
 
 
 def test_holder_catches_up_after_missing_two_root_rotations() -> None:
-    bundle = TrustBundle(roots=roots(THIRD), successions=LINE)
+    bundle = TrustBundle(roots=roots(THIRD), rotations=LINE)
     assert select_trusted_roots([FIRST.certificate], bundle) == (THIRD.certificate,)
 
 
 def test_root_not_signed_by_a_trusted_root_is_rejected() -> None:
-    forged = sign_succession(STRANGER, SECOND.certificate)
+    forged = sign_rotation(STRANGER, SECOND.certificate)
     forged.previous = to_der(FIRST.certificate)
-    swapped = sign_succession(FIRST, STRANGER.certificate)
+    swapped = sign_rotation(FIRST, STRANGER.certificate)
     swapped.next = to_der(SECOND.certificate)
-    for successions in ([], [forged], [swapped], LINE[1:]):
-        bundle = TrustBundle(roots=roots(SECOND, THIRD), successions=successions)
+    for rotations in ([], [forged], [swapped], LINE[1:]):
+        bundle = TrustBundle(roots=roots(SECOND, THIRD), rotations=rotations)
         assert select_trusted_roots([FIRST.certificate], bundle) == (FIRST.certificate,)
 
 
-def test_succession_cannot_revert_to_an_earlier_root() -> None:
-    bundle = TrustBundle(roots=roots(FIRST), successions=LINE)
+def test_rotation_cannot_revert_to_an_earlier_root() -> None:
+    bundle = TrustBundle(roots=roots(FIRST), rotations=LINE)
     assert select_trusted_roots([SECOND.certificate], bundle) == (SECOND.certificate,)
 
 
 def test_a_new_root_changes_the_chain_and_not_the_certificate() -> None:
     before = node()
-    bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
+    bundle = TrustBundle(roots=roots(THIRD), rotations=LINE, authorities=under(THIRD))
     after = apply_trust_bundle(before, bundle)
     assert after.verify(NOW).certificates[-1] == THIRD.certificate
     assert (after.leaf, after.roots) == (before.leaf, (THIRD.certificate,))
@@ -86,7 +86,7 @@ def test_chain_to_an_unverifiable_root_changes_nothing() -> None:
 
 def test_holder_with_a_replaced_ca_retains_its_root_until_renewal() -> None:
     zone = authority_below(authority_below(SECOND, "global", NOW), "zone", NOW)
-    bundle = TrustBundle(roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates))
+    bundle = TrustBundle(roots=roots(SECOND), rotations=LINE, authorities=map(to_der, zone.intermediates))
     after = apply_trust_bundle(node(), bundle)
     assert after.roots == (SECOND.certificate, FIRST.certificate)
     assert must_renew(after, bundle)
@@ -102,8 +102,8 @@ def test_the_files_can_be_read_after_each_write(tmp_path: Path, monkeypatch: pyt
         write_file(path, data, private=private)
         read.append(files.read())
 
-    monkeypatch.setattr(succession, "write_file", write_and_read)
-    bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
+    monkeypatch.setattr(root_ca_rotation, "write_file", write_and_read)
+    bundle = TrustBundle(roots=roots(THIRD), rotations=LINE, authorities=under(THIRD))
     write_credentials(files, before, apply_trust_bundle(before, bundle))
     assert len(read) == 3
     assert read[-1] == apply_trust_bundle(before, bundle)

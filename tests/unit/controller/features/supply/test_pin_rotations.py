@@ -1,13 +1,13 @@
-"""Tests that controllers forward pin successions and check release statements against their artifacts."""
+"""Tests that controllers forward pin rotations and check release statements against their artifacts."""
 
 from __future__ import annotations
 
 import grpc
 import pytest
 
-from controller.fleet.supply.pin_successions import collect_pin_successions
+from controller.fleet.supply.pin_rotations import collect_pin_rotations
 from souverix.v1 import artifact_pb2
-from tests.signers import Signer, pins, succession
+from tests.signers import Signer, pins, rotation
 from tests.unit.controller.features.supply.signers import spec
 from tests.unit.controller.features.supply.supplied import VERIFIED, create, verify_controller
 from tests.unit.controller.harness import Controller
@@ -15,19 +15,19 @@ from tests.unit.controller.harness import Controller
 OWNER = Signer("owner")
 
 
-async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly(root: Controller) -> None:
+async def test_rotations_do_not_affect_verdicts_and_are_not_removed_implicitly(root: Controller) -> None:
     before = await verify_controller(root)
-    document = succession(pins(OWNER.pinned("app"), generation=2), [OWNER])
-    published = await verify_controller(root, pin_successions=[document])
+    document = rotation(pins(OWNER.pinned("app"), generation=2), [OWNER])
+    published = await verify_controller(root, pin_rotations=[document])
     assert published.trust_digest == before.trust_digest
-    with pytest.raises(grpc.aio.AioRpcError, match=r"pin_successions\[0\] is invalid"):
-        await verify_controller(root, pin_successions=[b"{}"])
+    with pytest.raises(grpc.aio.AioRpcError, match=r"pin_rotations\[0\] is invalid"):
+        await verify_controller(root, pin_rotations=[b"{}"])
     await verify_controller(root, closed=True)
-    assert collect_pin_successions(root.replica.state, "global")[0].documents == [document]
+    assert collect_pin_rotations(root.replica.state, "global")[0].documents == [document]
     removal = artifact_pb2.UpdateSupplyPolicyRequest(
-        policy={"name": published.name}, update_mask={"paths": ["spec.pin_successions"]}
+        policy={"name": published.name}, update_mask={"paths": ["spec.pin_rotations"]}
     )
-    assert not (await root.stub.UpdateSupplyPolicy(removal)).policy.spec.pin_successions
+    assert not (await root.stub.UpdateSupplyPolicy(removal)).policy.spec.pin_rotations
 
 
 @pytest.mark.parametrize("is_other", [False, True])

@@ -1,7 +1,7 @@
 """Applies root and intermediate CA rotations to a certificate holder's credentials.
 
-Invariant: a holder trusts a new root only if a chain of successions leads to it from a root that the holder already
-trusts. A succession is the old root's signature over:
+Invariant: a holder trusts a new root only if a chain of rotations leads to it from a root that the holder already
+trusts. A rotation is the old root's signature over:
 
     "souverix root certificate succession 1" 0x00, SHA-256 of the old root, SHA-256 of the new root
 
@@ -37,38 +37,38 @@ from souverix.trust.files import Credentials, TrustFiles, write_file
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 from souverix.v1 import trust_pb2
 
-#: Maximum number of retained successions. A holder that has missed more needs the new root installed manually.
-MAX_SUCCESSIONS: Final = 16
+#: Maximum number of retained rotations. A holder that has missed more needs the new root installed manually.
+MAX_ROTATIONS: Final = 16
 
 #: The size of the short certificate IDs that holders report. They distinguish certificates but do not authenticate.
 ID_BYTES: Final = 8
 
 _LABEL = b"souverix root certificate succession 1\0"
 
-Succession = trust_pb2.RootCertificateSuccession
+Rotation = trust_pb2.RootCaRotation
 
 
-def sign_succession(root: IssuingCa, successor: x509.Certificate) -> Succession:
+def sign_rotation(root: IssuingCa, successor: x509.Certificate) -> Rotation:
     """Signs a root rotation statement in which the CA `root` names `successor` as the new root certificate."""
-    return Succession(
+    return Rotation(
         previous=to_der(root.certificate),
         next=to_der(successor),
-        signature=sign_with_tls_key(root.key, _succession_message(root.certificate, successor)),
+        signature=sign_with_tls_key(root.key, _rotation_message(root.certificate, successor)),
     )
 
 
 def find_reachable_roots(
-    trusted_roots: Iterable[x509.Certificate], successions: Sequence[Succession]
+    trusted_roots: Iterable[x509.Certificate], rotations: Sequence[Rotation]
 ) -> set[x509.Certificate]:
     """Returns the trusted roots plus all roots that replace them through validly signed rotations.
 
     Raises `CertificateRejected`.
     """
     reachable_roots = set(trusted_roots)
-    for succession in successions[-MAX_SUCCESSIONS:]:
-        predecessor, successor = parse_der(succession.previous), parse_der(succession.next)
+    for rotation in rotations[-MAX_ROTATIONS:]:
+        predecessor, successor = parse_der(rotation.previous), parse_der(rotation.next)
         if predecessor in reachable_roots and is_signed_by_tls_key(
-            predecessor.public_key(), _succession_message(predecessor, successor), succession.signature
+            predecessor.public_key(), _rotation_message(predecessor, successor), rotation.signature
         ):
             reachable_roots.add(successor)
     return reachable_roots
@@ -81,7 +81,7 @@ def select_trusted_roots(
 
     If none is reachable, returns `trusted_roots` unchanged. Raises `CertificateRejected`.
     """
-    reachable_roots = find_reachable_roots(trusted_roots, bundle.successions)
+    reachable_roots = find_reachable_roots(trusted_roots, bundle.rotations)
     bundle_roots = (parse_der(root) for root in bundle.roots[:MAX_ROOTS])
     return tuple(root for root in bundle_roots if root in reachable_roots) or tuple(trusted_roots)
 
@@ -186,5 +186,5 @@ def truncate_installed_trust(installed_trust: trust_pb2.InstalledTrust) -> trust
     )
 
 
-def _succession_message(previous: x509.Certificate, successor: x509.Certificate) -> bytes:
+def _rotation_message(previous: x509.Certificate, successor: x509.Certificate) -> bytes:
     return _LABEL + previous.fingerprint(hashes.SHA256()) + successor.fingerprint(hashes.SHA256())

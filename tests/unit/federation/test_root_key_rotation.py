@@ -1,4 +1,4 @@
-"""Tests validation of root key succession chains, and of the genesis that they endorse."""
+"""Tests validation of root key rotation chains, and of the genesis that they endorse."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from google.protobuf.message import DecodeError
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.root_succession import (
+from federation.rules.root_key_rotation import (
     ACCEPTANCE_TAG,
     ENDORSEMENT_TAG,
-    MAX_SUCCESSIONS,
+    MAX_ROTATIONS,
     ROOT_UNKNOWN,
     InvalidRootChain,
     RejectionReason,
@@ -23,7 +23,7 @@ from federation.rules.root_succession import (
     check_chain,
     genesis_hash,
     root_keys_in_chain,
-    sign_succession,
+    sign_rotation,
 )
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -40,23 +40,23 @@ OTHER_GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
 GLOBAL = StreamId(ROOT, Origin("global-control", "1"), Lane.CONTROL)
 
 
-def chain_of(*roots: Ed25519Signer, genesis: facts_pb2.Genesis = GENESIS) -> list[signing_key_pb2.RootSuccession]:
-    chain: list[signing_key_pb2.RootSuccession] = []
+def chain_of(*roots: Ed25519Signer, genesis: facts_pb2.Genesis = GENESIS) -> list[signing_key_pb2.RootKeyRotation]:
+    chain: list[signing_key_pb2.RootKeyRotation] = []
     for old, new in pairwise(roots):
-        chain.append(sign_succession(chain, genesis_hash(genesis), old, new))
+        chain.append(sign_rotation(chain, genesis_hash(genesis), old, new))
     return chain
 
 
-def changed(succession: signing_key_pb2.RootSuccession, **fields: object) -> signing_key_pb2.RootSuccession:
+def changed(rotation: signing_key_pb2.RootKeyRotation, **fields: object) -> signing_key_pb2.RootKeyRotation:
     """A copy with other fields and the same signatures."""
-    copy = signing_key_pb2.RootSuccession()
-    copy.CopyFrom(succession)
+    copy = signing_key_pb2.RootKeyRotation()
+    copy.CopyFrom(rotation)
     for name, value in fields.items():
         setattr(copy, name, value)
     return copy
 
 
-def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
+def refusal(chain: Sequence[signing_key_pb2.RootKeyRotation]) -> RejectionReason:
     with pytest.raises(InvalidRootChain) as refused:
         check_chain(VERIFIER, chain)
     return refused.value.rejection
@@ -87,7 +87,7 @@ def test_old_and_new_root_must_each_sign_with_their_own_tag() -> None:
     assert refusal([by_another]) is RejectionReason.SIGNATURE_INVALID
 
 
-def test_succession_requires_possession_of_the_new_root_key() -> None:
+def test_rotation_requires_possession_of_the_new_root_key() -> None:
     [good] = chain_of(R0, R1)
     [by_thief] = chain_of(R0, R2)
     assert refusal([changed(by_thief, new_public_key=R1.public_key)]) is RejectionReason.SIGNATURE_INVALID
@@ -115,47 +115,47 @@ def test_gaps_duplicates_and_reordering_are_rejected() -> None:
 
 def test_second_successor_of_a_root_is_rejected() -> None:
     one, two = chain_of(R0, R1, R2)
-    rival = sign_succession([one, two], NAMED, R0, R3)
+    rival = sign_rotation([one, two], NAMED, R0, R3)
     assert refusal([one, two, rival]) is RejectionReason.FORKED
 
 
 def test_former_root_cannot_be_reused() -> None:
     there = chain_of(R0, R1)
-    assert refusal([*there, sign_succession(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
-    assert refusal([sign_succession([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
+    assert refusal([*there, sign_rotation(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
+    assert refusal([sign_rotation([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
 
 
-def test_all_successions_must_reference_the_same_genesis() -> None:
+def test_all_rotations_must_reference_the_same_genesis() -> None:
     there = chain_of(R0, R1)
-    last = sign_succession(there, genesis_hash(OTHER_GENESIS), R1, R2)
+    last = sign_rotation(there, genesis_hash(OTHER_GENESIS), R1, R2)
     assert refusal([*there, last]) is RejectionReason.OTHER_GENESIS
 
 
 def test_chain_length_is_limited() -> None:
-    chain: list[signing_key_pb2.RootSuccession] = []
+    chain: list[signing_key_pb2.RootKeyRotation] = []
     old = R0
-    for _ in range(MAX_SUCCESSIONS):
+    for _ in range(MAX_ROTATIONS):
         new = Ed25519Signer.generate()
-        chain.append(sign_succession(chain, NAMED, old, new))
+        chain.append(sign_rotation(chain, NAMED, old, new))
         old = new
     check_chain(VERIFIER, chain)
-    one_more = sign_succession(chain, NAMED, old, R1)
+    one_more = sign_rotation(chain, NAMED, old, R1)
     assert refusal([*chain, one_more]) is RejectionReason.TOO_MANY
     roots = RootChain(VERIFIER, R0.public_key, chain)
     assert roots.rejection_reason(one_more) is RejectionReason.TOO_MANY
 
 
-def test_bit_flip_never_yields_a_different_valid_succession() -> None:
+def test_bit_flip_never_yields_a_different_valid_rotation() -> None:
     """Whatever is turned in a chain's bytes, it says the same as before, or is refused."""
     chance = random.Random(7)
-    data = signing_key_pb2.RootChain(successions=chain_of(R0, R1, R2)).SerializeToString()
-    expected = [statement(each) for each in signing_key_pb2.RootChain.FromString(data).successions]
+    data = signing_key_pb2.RootChain(rotations=chain_of(R0, R1, R2)).SerializeToString()
+    expected = [statement(each) for each in signing_key_pb2.RootChain.FromString(data).rotations]
     for _ in range(600):
         bits = bytearray(data)
         for _ in range(chance.randint(1, 3)):
             bits[chance.randrange(len(bits))] ^= 1 << chance.randrange(8)
         try:
-            chain = signing_key_pb2.RootChain.FromString(bytes(bits)).successions
+            chain = signing_key_pb2.RootChain.FromString(bytes(bits)).rotations
             check_chain(VERIFIER, chain)
         except (DecodeError, InvalidRootChain):
             continue
@@ -163,8 +163,8 @@ def test_bit_flip_never_yields_a_different_valid_succession() -> None:
         assert said == expected[: len(said)]
 
 
-def statement(succession: signing_key_pb2.RootSuccession) -> tuple[int, bytes, bytes, bytes]:
-    return (succession.number, succession.old_public_key, succession.new_public_key, succession.genesis_hash)
+def statement(rotation: signing_key_pb2.RootKeyRotation) -> tuple[int, bytes, bytes, bytes]:
+    return (rotation.number, rotation.old_public_key, rotation.new_public_key, rotation.genesis_hash)
 
 
 # Which genesis stands.
@@ -196,23 +196,23 @@ def test_genesis_is_valid_only_if_signed_by_the_first_root() -> None:
     assert not RootChain(VERIFIER, R1.public_key, chain_of(R0, R1)).is_genesis_valid(again)
 
 
-def test_known_succession_is_accepted_again_but_a_fork_is_rejected() -> None:
+def test_known_rotation_is_accepted_again_but_a_fork_is_rejected() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     one, two = chain_of(R0, R1, R2)
     assert roots.rejection_reason(two) is RejectionReason.OUT_OF_ORDER
     assert roots.add(one) is None
     assert roots.add(one) is None
-    assert roots.successions == (one,)
+    assert roots.rotations == (one,)
     assert roots.current == R1.public_key
-    assert roots.add(sign_succession([], NAMED, R0, R3)) is RejectionReason.FORKED
-    assert roots.add(sign_succession([one], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.add(sign_rotation([], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.add(sign_rotation([one], NAMED, R0, R3)) is RejectionReason.FORKED
     assert roots.add(changed(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
     assert roots.add(two) is None
     assert roots.current == R2.public_key
 
 
-def test_first_succession_must_match_the_configured_root_and_its_genesis() -> None:
+def test_first_rotation_must_match_the_configured_root_and_its_genesis() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     [foreign] = chain_of(R1, R2)
@@ -234,7 +234,7 @@ def test_peer_chain_is_compared_with_the_local_chain() -> None:
     told = RootChain(VERIFIER, R1.public_key, whole)
     assert told.find_mismatch(whole) is None
     assert told.find_mismatch(whole[:1]) is None, "the other has not heard of all"
-    assert told.find_mismatch([*whole, sign_succession(whole, NAMED, R2, R3)]) is None
+    assert told.find_mismatch([*whole, sign_rotation(whole, NAMED, R2, R3)]) is None
     assert told.find_mismatch(chain_of(R0, R1, R3)) is RootChainMismatch.FORKED
     assert told.find_mismatch(fork) is RootChainMismatch.FOREIGN
     unaudited = RootChain(VERIFIER, R1.public_key)
@@ -249,16 +249,16 @@ def fresh(root: MemoryController) -> FederationState:
     return FederationState(root.name, VERIFIER, root.root_signer.public_key)
 
 
-def successor(root: MemoryController, old: Ed25519Signer, new: Ed25519Signer) -> signing_key_pb2.RootSuccession:
+def successor(root: MemoryController, old: Ed25519Signer, new: Ed25519Signer) -> signing_key_pb2.RootKeyRotation:
     roots = root.state.keys.roots
-    return sign_succession(roots.successions, roots.genesis_hash, old, new)
+    return sign_rotation(roots.rotations, roots.genesis_hash, old, new)
 
 
-def test_succession_replicates_to_all_controllers() -> None:
+def test_rotation_replicates_to_all_controllers() -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
     new = Ed25519Signer.generate()
-    root.state_succession(successor(root, root.root_signer, new))
+    root.state_rotation(successor(root, root.root_signer, new))
     zone.receive_from(root)
     for state in (root.state, zone.state, zone.replayed()):
         assert state.keys.roots.current == new.public_key
@@ -269,9 +269,9 @@ def test_succession_replicates_to_all_controllers() -> None:
 def test_genesis_waits_until_the_new_root_is_given_its_chain() -> None:
     root = root_controller()
     new, newest = Ed25519Signer.generate(), Ed25519Signer.generate()
-    root.state_succession(successor(root, root.root_signer, new))
-    root.state_succession(successor(root, new, newest))
-    chain = root.state.keys.roots.successions
+    root.state_rotation(successor(root, root.root_signer, new))
+    root.state_rotation(successor(root, new, newest))
+    chain = root.state.keys.roots.rotations
     for given in (new, newest):
         zone = MemoryController("zone-control", "zone", given)
         zone.receive_from(root)
@@ -281,14 +281,14 @@ def test_genesis_waits_until_the_new_root_is_given_its_chain() -> None:
         told.receive_from(root)
         assert told.state.authority.get_path(ROOT) == (ROOT,)
         assert told.state.streams[GLOBAL].waiting_reason == ""
-        assert told.state.keys.roots.successions == chain
+        assert told.state.keys.roots.rotations == chain
 
 
 def test_root_controller_continues_under_the_new_root() -> None:
     root = root_controller()
     new = Ed25519Signer.generate()
-    root.state_succession(successor(root, root.root_signer, new))
-    chain = root.state.keys.roots.successions
+    root.state_rotation(successor(root, root.root_signer, new))
+    chain = root.state.keys.roots.rotations
     before = root.root_signer
     root.root_signer, root.root_chain = new, chain
     assert root.replayed().authority.get_path(ROOT) == (ROOT,)
@@ -299,7 +299,7 @@ def test_root_controller_continues_under_the_new_root() -> None:
 
 
 @pytest.mark.parametrize("wrong", sorted(set(RejectionReason) - {RejectionReason.FOREIGN}))
-def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wrong: RejectionReason) -> None:
+def test_rotation_from_a_hostile_root_controller_is_stored_without_effect(wrong: RejectionReason) -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
     new, rival = Ed25519Signer.generate(), Ed25519Signer.generate()
@@ -308,15 +308,15 @@ def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wron
     bad = {
         RejectionReason.MALFORMED: changed(good, genesis_hash=b""),
         RejectionReason.SIGNATURE_INVALID: changed(good, new_public_key=rival.public_key),
-        RejectionReason.OUT_OF_ORDER: sign_succession([good], named, new, rival),
-        RejectionReason.FORKED: sign_succession([], named, root.root_signer, rival),
-        RejectionReason.ROOT_RETURNS: sign_succession([], named, root.root_signer, root.root_signer),
-        RejectionReason.OTHER_GENESIS: sign_succession([], NAMED, root.root_signer, new),
-        RejectionReason.TOO_MANY: changed(good, number=MAX_SUCCESSIONS + 1),
+        RejectionReason.OUT_OF_ORDER: sign_rotation([good], named, new, rival),
+        RejectionReason.FORKED: sign_rotation([], named, root.root_signer, rival),
+        RejectionReason.ROOT_RETURNS: sign_rotation([], named, root.root_signer, root.root_signer),
+        RejectionReason.OTHER_GENESIS: sign_rotation([], NAMED, root.root_signer, new),
+        RejectionReason.TOO_MANY: changed(good, number=MAX_ROTATIONS + 1),
     }[wrong]
     if wrong is RejectionReason.FORKED:
-        root.state_succession(good)
-    root.state_succession(bad)
+        root.state_rotation(good)
+    root.state_rotation(bad)
     zone.receive_from(root)
     held = zone.state.streams[GLOBAL]
     assert held.quarantine_reason == wrong.value
@@ -328,15 +328,15 @@ def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wron
         assert state.keys.roots.current == expected.public_key
 
 
-def test_succession_can_be_published_only_in_the_root_domain() -> None:
+def test_rotation_can_be_published_only_in_the_root_domain() -> None:
     root = root_controller()
     region = controller_below(root, "region-control", "region")
     good = successor(root, root.root_signer, Ed25519Signer.generate())
-    region.state_succession(good, "region")
+    region.state_rotation(good, "region")
     root.receive_from(region)
     stream = StreamId("region", Origin("region-control", "1"), Lane.CONTROL)
     assert root.state.streams[stream].quarantine_reason == "WRONG_DOMAIN"
-    assert not root.state.keys.roots.successions
+    assert not root.state.keys.roots.rotations
 
 
 def test_chain_survives_a_restart_from_the_store() -> None:
@@ -344,19 +344,19 @@ def test_chain_survives_a_restart_from_the_store() -> None:
     new, newest = Ed25519Signer.generate(), Ed25519Signer.generate()
     store, state = MemoryStore(), fresh(root)
     store.follow(state)
-    root.state_succession(successor(root, root.root_signer, new))
+    root.state_rotation(successor(root, root.root_signer, new))
     for commit in root.commits:
         store.record_commit(state.apply(commit.offset, commit))
     store.store(lambda: False)
     back = store.restored(fresh(root))
-    assert back.keys.roots.successions == root.state.keys.roots.successions
+    assert back.keys.roots.rotations == root.state.keys.roots.rotations
     assert back.keys.roots.genesis_hash == root.state.keys.roots.genesis_hash
-    root.state_succession(successor(root, new, newest))
+    root.state_rotation(successor(root, new, newest))
     back.apply(root.commits[-1].offset, root.commits[-1])
     assert back.keys.roots.current == newest.public_key
 
 
-def test_fingerprint_depends_on_the_configured_chain_but_not_on_learned_successions() -> None:
+def test_fingerprint_depends_on_the_configured_chain_but_not_on_learned_rotations() -> None:
     chain = chain_of(R0, R1)
     plain = RootChain(VERIFIER, R1.public_key)
     assert plain.fingerprint != RootChain(VERIFIER, R1.public_key, chain).fingerprint
