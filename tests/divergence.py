@@ -37,10 +37,10 @@ def ranking_bug(controller: str) -> Iterator[None]:
     rank = FederationState.rank
 
     def rank_with_bug(state: FederationState, key: Key, write: Write) -> Precedence:
-        term, weight, stamp = precedence = rank(state, key, write)
+        term, weight, hlc = precedence = rank(state, key, write)
         if state.controller != controller or key.aspect != POLICY:
             return precedence
-        return Precedence(tuple(-part for part in term), Weight(max(Weight) + 1 - weight), -stamp)
+        return Precedence(tuple(-part for part in term), Weight(max(Weight) + 1 - weight), -hlc)
 
     with patch.object(FederationState, "rank", rank_with_bug):
         yield

@@ -10,7 +10,7 @@ from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
 
 #: Hypothetical values are newer than every real event.
-_LATEST_STAMP = 2**64 - 1
+_LATEST_HLC = 2**64 - 1
 
 
 class AssumedState:
@@ -27,7 +27,7 @@ class AssumedState:
         self.writes[key] = Write(
             origin=Origin("", ""),
             sequence=0,
-            stamp=_LATEST_STAMP,
+            hlc=_LATEST_HLC,
             subject=key.subject,
             aspect=key.aspect,
             context=(),

@@ -152,7 +152,7 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
 
 def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     """Describes a dropped event so that an operator can redo the change."""
-    write_time = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
+    write_time = Timestamp(seconds=min(hlc_to_ms(event.hlc) // 1000, _LAST_SECOND))
     request = f", request {event.request_id}" if event.request_id else ""
     summary = f" ({event.summary[:MAX_NAME_LENGTH]})" if event.summary else ""
     return (

@@ -230,7 +230,7 @@ def get_effective_time(state_view: StateView, key: Key, write: Write) -> Timesta
 
 def get_effective_ms(state_view: StateView, key: Key, write: Write) -> int:
     """Returns the effective time of a write, in milliseconds since the epoch."""
-    return hlc_to_ms(committed_state(state_view).effective_stamp(key, write))
+    return hlc_to_ms(committed_state(state_view).effective_hlc(key, write))
 
 
 def get_field_or_effective_ms(state_view: StateView, key: Key, write: Write, field: str) -> int:
@@ -253,9 +253,9 @@ def updated_ms(state_view: StateView, domain: str, subject: str, winners: Winner
 
     `winners` must not be empty.
     """
-    aspect, latest_write = max(winners.items(), key=lambda item: item[1].stamp)
+    aspect, latest_write = max(winners.items(), key=lambda item: item[1].hlc)
     latest_ms = get_effective_ms(state_view, Key(domain, subject, aspect), latest_write)
-    if latest_ms == hlc_to_ms(latest_write.stamp):
+    if latest_ms == hlc_to_ms(latest_write.hlc):
         return latest_ms
     return max(
         get_effective_ms(state_view, Key(domain, subject, written_aspect), write)

@@ -179,7 +179,7 @@ def _is_later_replacement(
 
 
 def _get_replacement_order(write: Write[facts_pb2.CertificateAuthority]) -> tuple[str, int, Dot]:
-    return write.body().replacement_incarnation, write.stamp, write.dot
+    return write.body().replacement_incarnation, write.hlc, write.dot
 
 
 def trust_on_path(state_view: StateView, domain: str) -> list[DomainTrust]:

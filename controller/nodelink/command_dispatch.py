@@ -196,7 +196,7 @@ class Dispatcher:
         )
         effects: list[Effect] = []
         commands = [
-            (write.stamp, domain, subject.partition("/")[2])
+            (write.hlc, domain, subject.partition("/")[2])
             for domain in self._domains
             async for subject in iter_in_slices(state.table.commands.list_unfinished(domain))
             if (write := state.winner(Key(domain, subject, COMMAND))) is not None
@@ -329,7 +329,7 @@ class Dispatcher:
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
-        command = command_from_fact(domain, write.body(), hlc_to_ms(write.stamp))
+        command = command_from_fact(domain, write.body(), hlc_to_ms(write.hlc))
         recorded_deliveries: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
             record = self._load_delivery(DeliveryTarget(domain, command_id, node))

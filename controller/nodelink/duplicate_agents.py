@@ -32,7 +32,7 @@ class _Sighting(NamedTuple):
     at_s: float
     run: str
     #: HLC timestamp of the link record that shows a different agent run at the node's own controller.
-    stamp: int
+    hlc: int
 
 
 class DuplicateAgents:
@@ -58,8 +58,8 @@ class DuplicateAgents:
             self._sightings.pop(node, None)
             return False
         first_sighting = self._sightings.get(node)
-        if first_sighting is None or (first_sighting.run, first_sighting.stamp) != (run, write.stamp):
-            self._sightings[node] = _Sighting(now_s, run, write.stamp)
+        if first_sighting is None or (first_sighting.run, first_sighting.hlc) != (run, write.hlc):
+            self._sightings[node] = _Sighting(now_s, run, write.hlc)
             while len(self._sightings) > MAX_TRACKED_NODES:
                 self._sightings.popitem(last=False)
             return False

@@ -336,7 +336,7 @@ class DomainInputsCache:
         write = self._state.winner(key)
         values = (
             history.name,
-            write and (write.dot, self._state.effective_stamp(key, write)),
+            write and (write.dot, self._state.effective_hlc(key, write)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
             history.local_retries,
             [(revision.id, revision.is_aborted, revision.time_ms) for revision in history.revisions],

@@ -14,6 +14,8 @@ import shlex
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 
+from souverix.internal.v1.facts_pb2 import LogRolledBack
+
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS
 from controller.fleet.audit.entries import FORWARDED
@@ -29,7 +31,6 @@ from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from souverix.formatting import format_count
 from souverix.internal.v1 import event_pb2
-from souverix.internal.v1.facts_pb2 import LogRolledBack
 from souverix.v1 import audit_pb2, backup_pb2
 
 #: How long after the arrival of a revocation a request that was authenticated earlier is expected to commit.
@@ -125,7 +126,7 @@ class _RecoveredWithdrawals:
 
     def _add_binding(self, domain: str, subject: str) -> None:
         for write in self._iter_edits_and_deletions(domain, subject):
-            end_ms = self._get_end_ms(domain, write, hlc_to_ms(write.stamp))
+            end_ms = self._get_end_ms(domain, write, hlc_to_ms(write.hlc))
             self._role_end_ms[domain] = max(self._role_end_ms.get(domain, 0), end_ms)
 
     def _iter_edits_and_deletions(self, domain: str, subject: str) -> Iterator[Write]:
@@ -158,7 +159,7 @@ async def _read_user_writes(
             for event in _iter_events(commit, stream):
                 record = event.audit
                 if (
-                    hlc_to_ms(event.stamp) >= start_ms  # A parent also returns earlier entries.
+                    hlc_to_ms(event.hlc) >= start_ms  # A parent also returns earlier entries.
                     and (record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED or record.reason == FORWARDED)
                     and record.principal.startswith(("user:", "oidc:"))
                 ):

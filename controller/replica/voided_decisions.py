@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
+from souverix.internal.v1.facts_pb2 import DroppedEvents
 
 from controller.fleet import log_rollback
 from controller.fleet.state_view import get_resource_name
@@ -35,7 +36,6 @@ from federation.events.identifiers import Aspect, Key, StreamId
 from federation.state import dropped_events
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
-from souverix.internal.v1.facts_pb2 import DroppedEvents
 from souverix.v1.backup_pb2 import LOSS_KIND_VOIDED_DECISION, Loss
 
 #: Length at which reported names are truncated. Only a compromised controller reports longer ones.
@@ -60,7 +60,7 @@ class _Event(NamedTuple):
     subject: str
     aspect: str
     principal: str
-    stamp: int
+    hlc: int
     summary: str = ""
 
 
@@ -76,7 +76,7 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
     state, seen = replica.state, set[_Event]()
     for reporter, report in _iter_reports(state, replica.identity.domain):
         events = [
-            _Event(report.domain, event.subject, event.aspect, event.principal, event.stamp, event.summary)
+            _Event(report.domain, event.subject, event.aspect, event.principal, event.hlc, event.summary)
             for event in report.events
             if event.controller == state.controller
         ]
@@ -124,7 +124,7 @@ def _decrypt_copy(ciphertext: bytes, ciphers: Sequence[StorageCipher]) -> _Event
             content = event_pb2.MembershipCopy.Content.FromString(plaintext)
             event = event_pb2.Event.FromString(content.event)
             aspect = event.WhichOneof("body") or ""
-            return _Event(content.domain, event.subject, aspect, event.principal, event.stamp)
+            return _Event(content.domain, event.subject, aspect, event.principal, event.hlc)
     return None
 
 
@@ -147,7 +147,7 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
         return None
     time = "an invalid time"
     with suppress(ValueError):
-        time = f"{datetime.fromtimestamp(hlc_to_ms(event.stamp) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        time = f"{datetime.fromtimestamp(hlc_to_ms(event.hlc) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
     return Loss(
         kind=LOSS_KIND_VOIDED_DECISION,
         domain=domain,

@@ -1,6 +1,6 @@
 """Connects advisory feeds to sync sessions, bundles and replication between replicas.
 
-A stamp is a short hash that changes whenever the feeds change. Peers announce their stamps, so no polling is needed
+A digest is a short hash that changes whenever the feeds change. Peers announce their digests, so no polling is needed
 when there are no feeds.
 """
 
@@ -41,62 +41,62 @@ class BundledFeeds(Protocol):
         """Merges an advisory pack from the parent. The pack must already be in the payload store."""
 
 
-class ReplicaStamp(NamedTuple):
-    """Another replica's latest feed stamp, and the monotonic time at which it was received."""
+class ReplicaFeedDigest(NamedTuple):
+    """Another replica's latest feed digest, and the monotonic time at which it was received."""
 
     address: str
-    stamp: bytes
+    digest: bytes
     received_s: float
 
 
 class FeedExchange:
-    """Tracks the feed stamps of this replica and its peers. An empty stamp means that there are no feeds."""
+    """Tracks the feed digests of this replica and its peers. An empty digest means that there are no feeds."""
 
     def __init__(self, children: Mapping[str, SessionDriver]) -> None:
         #: None if the advisories feature is not installed.
         self.bundled: BundledFeeds | None = None
         #: Identical on all replicas that have imported the same feeds.
-        self.own_stamp = b""
-        self.parent_stamp = b""
-        #: The number of stamp announcements received from the parent.
+        self.own_digest = b""
+        self.parent_digest = b""
+        #: The number of digest announcements received from the parent.
         self.parent_notices = 0
-        #: The other replicas' stamps, keyed by replica ID.
-        self.replicas: dict[str, ReplicaStamp] = {}
+        #: The other replicas' digests, keyed by replica ID.
+        self.replicas: dict[str, ReplicaFeedDigest] = {}
         #: Set once this replica or a peer has a feed.
         self.in_use = asyncio.Event()
         self._children = children
-        self._announced_stamp = b""
+        self._announced_digest = b""
 
-    def announce(self, stamp: bytes) -> None:
-        """Announces a stamp to all connected children, and to children that connect later."""
-        if stamp != self._announced_stamp:
-            self._announced_stamp = stamp
+    def announce(self, digest: bytes) -> None:
+        """Announces a digest to all connected children, and to children that connect later."""
+        if digest != self._announced_digest:
+            self._announced_digest = digest
             for child in list(self._children.values()):
-                self.send_stamp(child)
+                self.send_digest(child)
 
-    def send_stamp(self, child: SessionDriver) -> None:
-        """Sends the current stamp, if any, to a child."""
-        if self._announced_stamp:
-            child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(stamp=self._announced_stamp)))
+    def send_digest(self, child: SessionDriver) -> None:
+        """Sends the current digest, if any, to a child."""
+        if self._announced_digest:
+            child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(digest=self._announced_digest)))
 
     def on_notice(self, driver: SessionDriver, notice: feeds_pb2.FeedNotice) -> None:
-        """Records a stamp announced by the parent. Announcements from children are ignored."""
+        """Records a digest announced by the parent. Announcements from children are ignored."""
         if not driver.is_child:
-            self.parent_stamp = notice.stamp
+            self.parent_digest = notice.digest
             self.parent_notices += 1
             self.in_use.set()
 
     def set_replicas(self, addresses: Mapping[str, str]) -> None:
         """Updates the set of other replicas. A new replica is treated as if it had just responded."""
-        initial_stamp = ReplicaStamp("", b"", time.monotonic())
+        initial_digest = ReplicaFeedDigest("", b"", time.monotonic())
         self.replicas = {
-            replica: self.replicas.get(replica, initial_stamp)._replace(address=address)
+            replica: self.replicas.get(replica, initial_digest)._replace(address=address)
             for replica, address in addresses.items()
         }
 
-    def record_replica_stamp(self, replica: str, stamp: bytes) -> None:
-        """Records another replica's stamp."""
+    def record_replica_digest(self, replica: str, digest: bytes) -> None:
+        """Records another replica's digest."""
         if (previous := self.replicas.get(replica)) is not None:
-            self.replicas[replica] = ReplicaStamp(previous.address, stamp, time.monotonic())
-        if stamp:
+            self.replicas[replica] = ReplicaFeedDigest(previous.address, digest, time.monotonic())
+        if digest:
             self.in_use.set()

@@ -207,7 +207,7 @@ class Links:
             self._close_replaced_session(previous_driver, driver)
         self.children[driver.session.peer] = driver
         driver.advertise(self._advertised)
-        self.feeds.send_stamp(driver)
+        self.feeds.send_digest(driver)
         streams = driver.session.scope.get_shared_streams()
         for domain, vector in self._replica.durability.vectors().items():
             positions = {stream: vector[stream] for stream in streams if stream in vector}

@@ -73,7 +73,7 @@ class Write(NamedTuple, Generic[B]):
 
     origin: Origin
     sequence: int
-    stamp: int
+    hlc: int
     subject: str
     aspect: Aspect[B]
     context: CausalContext
@@ -212,7 +212,7 @@ class EventDecoder:
             fields = (
                 origin,
                 sequence,
-                event.stamp,
+                event.hlc,
                 event.subject,
                 aspect,
                 (_new(Dot, (origin, own_previous_sequence)),) if own_previous_sequence else EMPTY_CONTEXT,
@@ -252,7 +252,7 @@ class EventDecoder:
             (
                 origin,
                 sequence,
-                event.stamp,
+                event.hlc,
                 event.subject,
                 aspect,
                 context,
@@ -305,7 +305,7 @@ def encode_event(
     aspect: Aspect,
     body: Any,
     *,
-    stamp: int,
+    hlc: int,
     context: CausalContext,
     term: Term,
     request_id: str,
@@ -324,7 +324,7 @@ def encode_event(
 
     Pass `deletes` only for a deletion. The body is serialized separately and appended, which avoids a copy.
     """
-    header = event_pb2.Event(stamp=stamp, subject=subject, term=term, principal=principal)
+    header = event_pb2.Event(hlc=hlc, subject=subject, term=term, principal=principal)
     _set_context(header, origin, context)
     if request_id:
         header.request_id = request_id
@@ -361,12 +361,12 @@ def with_context(raw: bytes, origin: Origin, context: CausalContext, resolves: C
     return event.SerializeToString(deterministic=True)
 
 
-def with_audit_timestamp(write: Write, audit_stamp: int) -> Write:
+def with_audit_timestamp(write: Write, audit_hlc: int) -> Write:
     """Returns a copy of an uncommitted write that refers to its audit entry by timestamp.
 
     Protobuf merges concatenated messages, so the field can be appended without parsing the event.
     """
-    encoded_event = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
+    encoded_event = write.raw + event_pb2.Event(audit_hlc=audit_hlc).SerializeToString()
     if hash(write.raw) in _valid_events:
         _remember_valid(hash(encoded_event))  # The body is unchanged, so it needs no second validation.
     return write._replace(raw=encoded_event)

@@ -70,7 +70,7 @@ class Precedence(NamedTuple):
     #: Authority term.
     term: Term
     weight: Weight
-    effective_stamp: int
+    effective_hlc: int
 
 
 Rank = Callable[[Key, Write], Precedence]
@@ -153,7 +153,7 @@ def find_win_reason(winner: Precedence, loser: Precedence) -> conflict_pb2.WinRe
         if winner.weight is Weight.MASTER_OF_RECORD:
             return conflict_pb2.WIN_REASON_MASTER_WINS
         return conflict_pb2.WIN_REASON_OTHER_RANKS_LAST
-    if winner.effective_stamp != loser.effective_stamp:
+    if winner.effective_hlc != loser.effective_hlc:
         return conflict_pb2.WIN_REASON_LATER_WRITE
     return conflict_pb2.WIN_REASON_TIE_BREAK
 

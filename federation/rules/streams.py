@@ -154,4 +154,4 @@ def find_latest_timestamp(writes: Iterable[Write | None]) -> int:
 
     The last event need not have it, because a copy, such as a report with held gauges, keeps its original timestamp.
     """
-    return max((write.stamp for write in writes if write is not None), default=0)
+    return max((write.hlc for write in writes if write is not None), default=0)

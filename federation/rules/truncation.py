@@ -257,5 +257,5 @@ class ReappendQueue:
         if masked_write is None:
             return
         supersedes = write.origin == masked_write.write.origin and covers(write.context, masked_write.write.dot)
-        if supersedes or write.stamp == masked_write.write.stamp:
+        if supersedes or write.hlc == masked_write.write.hlc:
             del self.masked_writes[key]

@@ -4,7 +4,7 @@ A write and its audit entry are committed together, but they replicate in differ
 the audit streams of their ancestors. A restored controller can therefore recover a write and not its entry. The hash
 chain does not reveal this, because the remaining audit stream is a valid prefix.
 
-Each audited event carries the timestamp of its entry (`Event.audit_stamp`). A sequence number would not identify the
+Each audited event carries the timestamp of its entry (`Event.audit_hlc`). A sequence number would not identify the
 entry: a controller reuses sequence numbers after a disk rollback, and renumbers events when it repairs its log.
 """
 
@@ -67,11 +67,11 @@ class AuditGapFinder:
             return
         if stream.lane is Lane.AUDIT:
             for _, event in _parse_events(run):
-                self._entry_timestamps[controller].add(event.stamp)
-                self._unmatched_writes.pop((controller, event.stamp), None)
+                self._entry_timestamps[controller].add(event.hlc)
+                self._unmatched_writes.pop((controller, event.hlc), None)
         elif incarnation < current_incarnation:
             for sequence, event in _parse_events(run):
-                if event.audit_stamp and event.audit_stamp not in self._entry_timestamps[controller]:
+                if event.audit_hlc and event.audit_hlc not in self._entry_timestamps[controller]:
                     self._add_unmatched(stream, sequence, event)
 
     def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:
@@ -88,9 +88,9 @@ class AuditGapFinder:
             return  # The write never took effect.
         if event.HasField("policy_revision") or event.HasField("secrets_added"):
             return  # The same write is listed under its resource.
-        writes = self._unmatched_writes[stream.origin.controller, event.audit_stamp]
+        writes = self._unmatched_writes[stream.origin.controller, event.audit_hlc]
         writes[stream.domain, event.subject] = _AuditedWrite(
-            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_run(sequence), event.audit_stamp)),
+            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_run(sequence), event.audit_hlc)),
             stream.domain,
             stream.origin,
             event.subject[:MAX_NAME_CHARS],

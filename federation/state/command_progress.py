@@ -63,7 +63,7 @@ def collect_states(delivery: Mapping[Aspect, Siblings]) -> set[int]:
 def get_latest_update_ms(delivery: Mapping[Aspect, Siblings]) -> int:
     """Returns the latest time that a delivery's records state or were written at. There must be a record."""
     latest_ms: int = max(
-        max(write.unchecked_body().update_time.seconds * 1000, hlc_to_ms(write.stamp)) for write in delivery[DELIVERY]
+        max(write.unchecked_body().update_time.seconds * 1000, hlc_to_ms(write.hlc)) for write in delivery[DELIVERY]
     )
     return latest_ms
 

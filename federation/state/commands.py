@@ -164,7 +164,7 @@ class CommandTable:
             for position in _list_positions(subject, before):
                 self._remove_name(f"open {domain}", position)
             for write in after.get(COMMAND, ()):
-                position = _format_position(subject, write.stamp)
+                position = _format_position(subject, write.hlc)
                 self._add_name(f"issued {domain}", position)
                 for node in write.unchecked_body().nodes:
                     self._add_name(f"targeted {domain} {node}", position)
@@ -374,13 +374,13 @@ def _format_numbered(number: int, name: str = "") -> str:
     return f"{number:020d}/{name}"
 
 
-def _format_position(subject: str, stamp: int) -> str:
-    return _format_numbered(_MAX_TIMESTAMP - stamp, subject.removeprefix(COMMAND_PREFIX))
+def _format_position(subject: str, hlc: int) -> str:
+    return _format_numbered(_MAX_TIMESTAMP - hlc, subject.removeprefix(COMMAND_PREFIX))
 
 
 def _list_positions(subject: str, aspects: _Values, node: str = "") -> list[str]:
     return [
-        _format_position(subject, write.stamp)
+        _format_position(subject, write.hlc)
         for write in aspects.get(COMMAND, ())
         if not node or node in write.unchecked_body().nodes
     ]

@@ -185,7 +185,7 @@ def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list
             sequence=write.sequence,
             principal=write.principal,
             request_id=write.request_id,
-            effective_stamp=precedence.effective_stamp,
+            effective_hlc=precedence.effective_hlc,
             term=precedence.term,
             unconfirmed=write.unconfirmed,
             weight=precedence.weight,
@@ -204,7 +204,7 @@ def format_value_event_name(domain: str, aspect: str, value: facts_pb2.RecordedV
 
 def get_recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
     """Returns why the first conflicting value won over the second, or UNSPECIFIED if that cannot be determined."""
-    if len(values) < 2 or not values[1].effective_stamp:
+    if len(values) < 2 or not values[1].effective_hlc:
         return conflict_pb2.WIN_REASON_UNSPECIFIED
     return find_win_reason(_precedence(values[0]), _precedence(values[1]))
 
@@ -213,7 +213,7 @@ def _precedence(value: facts_pb2.RecordedValue) -> Precedence:
     weight = write_weight(unconfirmed=value.unconfirmed, last_write_wins=False)
     if value.HasField("weight"):
         weight = Weight(min(value.weight, Weight.MASTER_OF_RECORD))
-    return Precedence(tuple(value.term), weight, value.effective_stamp)
+    return Precedence(tuple(value.term), weight, value.effective_hlc)
 
 
 def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved: bool) -> facts_pb2.ConflictRecord:

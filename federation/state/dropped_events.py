@@ -41,7 +41,7 @@ class EventIdentity(NamedTuple):
     """The fields that still identify an event after it is reappended with a new sequence number."""
 
     controller: str
-    stamp: int
+    hlc: int
     subject: str
     aspect: Aspect
     principal: str
@@ -57,13 +57,13 @@ def is_client_write(event: EventIdentity | facts_pb2.DroppedEvent) -> bool:
 
 
 def _get_priority(event: EventIdentity) -> tuple[bool, bool, int]:
-    return is_client_write(event), event.aspect.contested, event.stamp
+    return is_client_write(event), event.aspect.contested, event.hlc
 
 
 def _get_event_identity(write: Write) -> EventIdentity:
     return EventIdentity(
         write.origin.controller,
-        write.stamp,
+        write.hlc,
         write.subject[:MAX_NAME_LENGTH],
         write.aspect,
         write.principal[:MAX_NAME_LENGTH],
@@ -145,7 +145,7 @@ class DroppedEvents:
             self.missing[record.domain] = dict.fromkeys(
                 EventIdentity(
                     event.controller,
-                    event.stamp,
+                    event.hlc,
                     event.subject,
                     aspect_by_name(event.aspect),
                     event.principal,

@@ -156,7 +156,7 @@ class FederationState:
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
         if write.aspect == EXISTENCE and write.body_as(EXISTENCE).yields:
-            return Precedence((), Weight.LOSES_TO_DELETE, self.effective_stamp(key, write))
+            return Precedence((), Weight.LOSES_TO_DELETE, self.effective_hlc(key, write))
         if write.aspect == AUTHORITY:
             # Between concurrent authority records, the one that declares the later term must win, because other
             # controllers may already have seen that term.
@@ -164,11 +164,11 @@ class FederationState:
         else:
             term = self.authority.rank_term(key.domain, write)
         weight = write_weight(unconfirmed=write.unconfirmed, last_write_wins=write.last_write_wins)
-        return Precedence(term, weight, self.effective_stamp(key, write))
+        return Precedence(term, weight, self.effective_hlc(key, write))
 
-    def effective_stamp(self, key: Key, write: Write) -> int:
+    def effective_hlc(self, key: Key, write: Write) -> int:
         """Returns the write's timestamp, limited by the timestamp caps that cover it."""
-        return self.timestamp_caps.effective_stamp(key.domain, write.aspect.lane, write)
+        return self.timestamp_caps.effective_hlc(key.domain, write.aspect.lane, write)
 
     def received(self, stream: StreamId) -> int:
         """Returns the sequence number of the stream's last received event, or 0."""
@@ -385,7 +385,7 @@ class FederationState:
         stream_state.received = run.seal.sequence
         stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
-        hlc_timestamp = max(find_latest_timestamp(received_run.writes), run.removed_stamp if last_write is None else 0)
+        hlc_timestamp = max(find_latest_timestamp(received_run.writes), run.removed_hlc if last_write is None else 0)
         if last_write is None and run.first_sequence > 1 and is_collapsed(run):
             stream_state.has_chain_gap = True
         stream_state.index.add(
@@ -540,7 +540,7 @@ class FederationState:
             return
         term = self.authority.get_term(key.domain)
         is_outranked = self.authority.rank_term(key.domain, write) < term
-        if is_outranked and write.stamp > self.term_start_timestamps.get(key.domain, 0):
+        if is_outranked and write.hlc > self.term_start_timestamps.get(key.domain, 0):
             applied_commit.superseded.append((key, write))
 
     def _update_lost_changes(self, key: Key, aspects: Aspects) -> None:
@@ -619,7 +619,7 @@ class FederationState:
         record = winner.body_as(AUTHORITY)
         previous = self.authority.get_record(record.domain)
         if previous is None or previous.since != record.since:
-            self.term_start_timestamps[record.domain] = self.effective_stamp(key, winner)
+            self.term_start_timestamps[record.domain] = self.effective_hlc(key, winner)
         self.authority.put(record)
         for open_key in self.conflicts.open_keys:
             if self.authority.is_within(open_key.domain, record.domain):
@@ -637,8 +637,8 @@ class FederationState:
                 applied_commit.keys.append(key)
         authority_key = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
         record = self.winner(authority_key)
-        if record is not None and record.stamp == self.term_start_timestamps.get(capped_stream.domain):
-            self.term_start_timestamps[capped_stream.domain] = self.effective_stamp(authority_key, record)
+        if record is not None and record.hlc == self.term_start_timestamps.get(capped_stream.domain):
+            self.term_start_timestamps[capped_stream.domain] = self.effective_hlc(authority_key, record)
             applied_commit.record_authority_change(capped_stream.domain)
         if authority_key in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
             self._update_authority(authority_key, applied_commit)

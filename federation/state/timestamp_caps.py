@@ -34,7 +34,7 @@ def cap_key(domain: str, record: facts_pb2.TimestampCap) -> Key[facts_pb2.Timest
 
 
 def build_cap(
-    stream: StreamId, future_sequences: Sequence[int], chain_hash: bytes, received_stamp: int
+    stream: StreamId, future_sequences: Sequence[int], chain_hash: bytes, received_hlc: int
 ) -> facts_pb2.TimestampCap:
     """Builds a timestamp cap. `future_sequences` are the sorted sequence numbers of the events to cap."""
     return facts_pb2.TimestampCap(
@@ -44,7 +44,7 @@ def build_cap(
         first_sequence=future_sequences[0],
         last_sequence=future_sequences[-1],
         chain_hash=chain_hash,
-        received_stamp=received_stamp,
+        received_hlc=received_hlc,
     )
 
 
@@ -75,7 +75,7 @@ def caps_for_future_events(
 
 def original_time_ms(stream_state: StreamState, record: facts_pb2.TimestampCap) -> int:
     """Returns the uncorrected time of the events that a pending timestamp cap covers, in Unix milliseconds."""
-    return hlc_to_ms(record.copied_stamp) or stream_state.index.commit_time_ms(record.last_sequence) or 0
+    return hlc_to_ms(record.copied_hlc) or stream_state.index.commit_time_ms(record.last_sequence) or 0
 
 
 class TimestampCaps:
@@ -90,7 +90,7 @@ class TimestampCaps:
     def put(self, domain: str, record: facts_pb2.TimestampCap) -> StreamId:
         """Adds a recorded cap and returns the stream to which it applies."""
         stream = StreamId(domain, Origin(record.controller, record.incarnation), Lane(record.lane))
-        entry = (record.first_sequence, record.last_sequence, record.received_stamp)
+        entry = (record.first_sequence, record.last_sequence, record.received_hlc)
         ranges = self.ranges.setdefault(stream, [])
         if entry not in ranges:
             ranges.append(entry)
@@ -110,7 +110,7 @@ class TimestampCaps:
             hlc_timestamp: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
         """
         max_timestamp = max(hlc_timestamp, ms_to_hlc(time_ms + MAX_AHEAD_MS))
-        future_sequences = [write.sequence for write in writes if write is not None and write.stamp > max_timestamp]
+        future_sequences = [write.sequence for write in writes if write is not None and write.hlc > max_timestamp]
         if not future_sequences:
             return
         self._add_pending(
@@ -131,12 +131,10 @@ class TimestampCaps:
             commit: The enclosing commit, whose time is used as the cap.
         """
         max_timestamp = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
-        timestamps = {
-            write.sequence: write.stamp for write in writes if write is not None and write.stamp > max_timestamp
-        }
+        timestamps = {write.sequence: write.hlc for write in writes if write is not None and write.hlc > max_timestamp}
         if timestamps:
             record = build_cap(stream, list(timestamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms)))
-            record.copied_stamp = max(timestamps.values())
+            record.copied_hlc = max(timestamps.values())
             self._add_pending(stream, record)
 
     def handle_clock_regression(self, local_streams: Mapping[StreamId, StreamState], commit: event_pb2.Commit) -> None:
@@ -158,16 +156,16 @@ class TimestampCaps:
             if len(pending_records) < MAX_UNCAPPED_PER_STREAM:
                 pending_records.append(record)
 
-    def effective_stamp(self, domain: str, lane: Lane, write: Write) -> int:
+    def effective_hlc(self, domain: str, lane: Lane, write: Write) -> int:
         """Returns the write's timestamp, limited by all caps that cover it."""
         if not self.ranges:
-            return write.stamp
+            return write.hlc
         ranges = self.ranges.get(StreamId(domain, write.origin, lane))
         if not ranges:
-            return write.stamp
+            return write.hlc
         return min(
             [
-                write.stamp,
+                write.hlc,
                 *(
                     cap
                     for first_sequence, last_sequence, cap in ranges
@@ -182,8 +180,8 @@ class TimestampCaps:
             pending_records.append(record)
         else:
             pending_records[-1].last_sequence = record.last_sequence
-            pending_records[-1].received_stamp = record.received_stamp
-            pending_records[-1].copied_stamp = max(pending_records[-1].copied_stamp, record.copied_stamp)
+            pending_records[-1].received_hlc = record.received_hlc
+            pending_records[-1].copied_hlc = max(pending_records[-1].copied_hlc, record.copied_hlc)
 
     def _remove_covered(self, stream: StreamId, first_sequence: int, last_sequence: int, cap: int) -> None:
         """Removes the pending timestamp caps that are redundant now that the given cap has been recorded."""
@@ -196,7 +194,7 @@ class TimestampCaps:
             if not (
                 first_sequence <= record.first_sequence
                 and record.last_sequence <= last_sequence
-                and cap <= record.received_stamp
+                and cap <= record.received_hlc
             )
         ]
         if remaining_records:

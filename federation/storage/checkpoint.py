@@ -478,7 +478,7 @@ def _encode_timestamp_caps(state: FederationState) -> bytes:
         part = stored.streams.add(stream=stream_to_message(stream))
         part.uncapped.extend(uncapped.get(stream, ()))
         for first, last, timestamp in ranges.get(stream, ()):
-            part.ranges.add(first_sequence=first, last_sequence=last, received_stamp=timestamp)
+            part.ranges.add(first_sequence=first, last_sequence=last, received_hlc=timestamp)
     return stored.SerializeToString()
 
 

@@ -174,7 +174,7 @@ class _Restorer:
                 stream = stream_from_message(part.stream)
                 if part.ranges:
                     timestamp_caps.ranges[stream] = [
-                        (cap.first_sequence, cap.last_sequence, cap.received_stamp) for cap in part.ranges
+                        (cap.first_sequence, cap.last_sequence, cap.received_hlc) for cap in part.ranges
                     ]
                 if part.uncapped:
                     timestamp_caps.uncapped[stream] = list(part.uncapped)

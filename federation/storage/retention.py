@@ -163,13 +163,13 @@ def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) ->
     ]
     if not superseded_sequences or remaining_events == events:
         return run
-    removed_stamp = run.removed_stamp
+    removed_hlc = run.removed_hlc
     if events[-1] != remaining_events[-1]:
-        removed_stamp = event_pb2.Event.FromString(events[-1]).stamp
+        removed_hlc = event_pb2.Event.FromString(events[-1]).hlc
     if all(map(is_pruned, remaining_events)):
         remaining_events = [PRUNED_EVENT] * len(events)
     return event_pb2.Run(
-        stream=run.stream, first_sequence=first, events=remaining_events, seal=run.seal, removed_stamp=removed_stamp
+        stream=run.stream, first_sequence=first, events=remaining_events, seal=run.seal, removed_hlc=removed_hlc
     )
 
 
@@ -187,7 +187,7 @@ def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2
         first_sequence=empty_run.first_sequence,
         events=[*empty_run.events, *run.events],
         seal=run.seal,
-        removed_stamp=run.removed_stamp,
+        removed_hlc=run.removed_hlc,
     )
 
 

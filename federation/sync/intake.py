@@ -94,7 +94,7 @@ class Inbox:
             first_sequence=run.first_sequence,
             events=run.events[:],
             seal=run.seal,
-            removed_stamp=run.removed_stamp,
+            removed_hlc=run.removed_hlc,
             arrivals=run.arrivals,
         )
         return stream, sanitized_run

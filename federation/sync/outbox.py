@@ -105,7 +105,7 @@ class _JoinedRun:
     split_points: list[_SplitPoint] = field(default_factory=list)
     #: Collapsed runs are joined only to each other, because other events could then no longer be verified.
     is_collapsed: bool = False
-    removed_stamp: int = 0
+    removed_hlc: int = 0
     #: When the events first arrived, or None if the peer does not need to know.
     arrivals: list[event_pb2.Arrival] | None = None
 
@@ -113,14 +113,11 @@ class _JoinedRun:
         """Appends `events`, which must be a suffix of `run`. `time_ms` is the time of the run's commit."""
         if self.arrivals is not None:
             self.arrivals += run.arrivals or [event_pb2.Arrival(last_sequence=run.seal.sequence, time_ms=time_ms)]
-        if (
-            not self.removed_stamp
-            and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES
-        ):
+        if not self.removed_hlc and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES:
             self.split_points.append(_SplitPoint(len(self.events), self.size, self.seal))
         self.events += events
         self.size += size
-        self.seal, self.removed_stamp = run.seal, run.removed_stamp
+        self.seal, self.removed_hlc = run.seal, run.removed_hlc
 
     def pop_part(self) -> _JoinedRun:
         """Removes and returns the events before the first split point."""
@@ -293,7 +290,7 @@ class Outbox:
                     first_sequence=run.first_sequence,
                     events=run.events,
                     seal=run.seal,
-                    removed_stamp=run.removed_stamp,
+                    removed_hlc=run.removed_hlc,
                     arrivals=run.arrivals,
                 )
 
@@ -474,7 +471,7 @@ class Outbox:
                 first_sequence=run.first_sequence,
                 events=run.events,
                 seal=run.seal,
-                removed_stamp=run.removed_stamp,
+                removed_hlc=run.removed_hlc,
                 arrivals=run.arrivals,
             )
         return RunsFrame(frame, sum(run.size for run in joined_runs), is_backlog)

@@ -43,8 +43,8 @@ def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> N
     # The new event gets the current term. Demote it if the deletion came from a later term than the update.
     demoted = rank(existence_key, change).term < max(rank(existence_key, deletion).term for deletion in deletions)
     # The writer's clock may have been ahead, and the timestamp cap may not have arrived yet.
-    effective_stamp = proposal.state.effective_stamp(existence_key, change)
-    timestamp = min(effective_stamp, ms_to_hlc(proposal.wall_ms))
+    effective_hlc = proposal.state.effective_hlc(existence_key, change)
+    timestamp = min(effective_hlc, ms_to_hlc(proposal.wall_ms))
     record = facts_pb2.Existence(
         exists=True,
         reason="updated concurrently with its deletion",
@@ -57,6 +57,6 @@ def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> N
         principal=change.principal,
         unconfirmed=demoted or change.unconfirmed,
         last_write_wins=not demoted and change.last_write_wins,
-        stamp=timestamp,
+        hlc=timestamp,
         context=deletions[0].context,
     )

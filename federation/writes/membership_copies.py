@@ -181,7 +181,7 @@ class MembershipCopies:
             if write.origin.controller in state.authority.controllers_on_path(self._own_domain)
             and len(write.raw) <= MAX_DECISION_BYTES
             and _needs_backup_copy(write)
-            and not state.siblings(self._copy_key(key, write.stamp))
+            and not state.siblings(self._copy_key(key, write.hlc))
         ]
 
     def _copy(self, proposal: Proposal, decision: MembershipDecision) -> None:
@@ -189,7 +189,7 @@ class MembershipCopies:
         key, write = decision
         content = event_pb2.MembershipCopy.Content(domain=key.domain, dot=dot_to_message(write.dot), event=write.raw)
         proposal.write(
-            *self._copy_key(key, write.stamp),
+            *self._copy_key(key, write.hlc),
             event_pb2.MembershipCopy(ciphertext=self._cipher.encrypt(content.SerializeToString())),
             principal=f"controller:{self._state.controller}",
         )
@@ -268,12 +268,12 @@ def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecisi
     if key.aspect.grow_only:
         # A downstream controller can forge a value with the same timestamp.
         trusted_controllers = state.authority.controllers_on_path(own_domain)
-        return all(value.stamp != write.stamp for value in values if value.origin.controller in trusted_controllers)
-    return not any(value.stamp == write.stamp or covers(value.context, write.dot) for value in values)
+        return all(value.hlc != write.hlc for value in values if value.origin.controller in trusted_controllers)
+    return not any(value.hlc == write.hlc or covers(value.context, write.dot) for value in values)
 
 
 def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
     """Rewrites a lost record with its original author and timestamp, so that newer records still take precedence."""
     key, write = decision
     context = join([(write.context, write.dot)])
-    proposal.write(*key, write.body(), principal=write.principal, stamp=write.stamp, context=context)
+    proposal.write(*key, write.body(), principal=write.principal, hlc=write.hlc, context=context)

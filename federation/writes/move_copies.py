@@ -140,7 +140,7 @@ def move_nodes(
     """
     reason = f"domain {move.source} moved under {move.parent}"
     source_reply = proposal.winner(reply_key(move.source, move))
-    known_until_ms = hlc_to_ms(source_reply.stamp) if source_reply else 0
+    known_until_ms = hlc_to_ms(source_reply.hlc) if source_reply else 0
     for index, subject in enumerate(subjects):
         if index and proposal.size > MAX_NODE_BATCH_BYTES:
             return subjects[index:]

@@ -184,7 +184,7 @@ def _iter_arrivals(
     """Yields the HLC timestamp and destination of each move by one of `movers` that has left a record."""
     for domain, placement in placements.items():
         if placement.origin.controller in movers:
-            yield placement.stamp, _decode_placement(placement.raw).domain
+            yield placement.hlc, _decode_placement(placement.raw).domain
             continue
         for _, copy in _iter_existence_copies(state, domain, placement.subject):
             if copy.origin.controller in movers:
@@ -202,12 +202,12 @@ def _build_chain(state: FederationState, placements: dict[str, Write], domains: 
     for domain, write in chain.items():
         epoch, target, *_ = _decode_placement(write.raw)
         claim_count += target == domain
-        tie_break = (False, -write.stamp)
+        tie_break = (False, -write.hlc)
         if epoch == LAST_EPOCH:
             # A mover rewrites a former domain's placement after late writes, even if the node has moved on.
             is_chain_end = _decode_placement(chain.get(target, write).raw).domain == target
             key = Key(domain, write.subject, PLACEMENT)
-            tie_break = (is_chain_end, state.effective_stamp(key, write))
+            tie_break = (is_chain_end, state.effective_hlc(key, write))
         candidates.append(
             (
                 write.origin.controller not in former_writers,
@@ -300,7 +300,7 @@ def _chain_ids(state: FederationState, subject: str, chain: PlacementChain) -> s
 def placement_chain_id(domain: str, placement: Write) -> str:
     """Returns the ID that identifies a node across all of its moves, given its placement in `domain`."""
     fields = _decode_placement(placement.raw)
-    return fields.chain_id if fields.moved_from else f"{domain}/{placement.stamp}"
+    return fields.chain_id if fields.moved_from else f"{domain}/{placement.hlc}"
 
 
 def record_collisions(proposal: Proposal, subject: str) -> None:

@@ -337,9 +337,9 @@ def _precedes(
     placement = write.body()
     if not placement.epoch == move.epoch == LAST_EPOCH:
         return placement.epoch < move.epoch
-    stamp = state.effective_stamp(Key(domain, write.subject, PLACEMENT), write)
+    hlc = state.effective_hlc(Key(domain, write.subject, PLACEMENT), write)
     # Both halves of a move have the same time.
-    return placement.time != move.time and hlc_to_ms(stamp) < move.time.ToMilliseconds()
+    return placement.time != move.time and hlc_to_ms(hlc) < move.time.ToMilliseconds()
 
 
 def finish_partial_moves(proposal: Proposal, subject: str) -> None:
@@ -353,11 +353,11 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
         for aspect in MOVED_ASPECTS:
             key, new_key = Key(old_domain, subject, aspect), Key(placement.domain, subject, aspect)
             for write in proposal.siblings(key):
-                if write.stamp > move.stamp and _may_copy_late(proposal.state, write, old_domain, placement.domain):
+                if write.hlc > move.hlc and _may_copy_late(proposal.state, write, old_domain, placement.domain):
                     context = translate_context(proposal, key, write, new_key)
                     copy_write(proposal, key, write, new_key, context, demoted=True)
         # Keep the original timestamp, so that a later move that has not been recovered yet still wins.
-        proposal.write(old_domain, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp)
+        proposal.write(old_domain, subject, PLACEMENT, placement, principal=move.principal, hlc=move.hlc)
 
 
 def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.Placement] | None:
@@ -416,7 +416,7 @@ def _may_copy_again(state: FederationState, write: Write, placement: facts_pb2.P
 def _compute_value_digest(write: Write) -> bytes:
     """Identifies a value, even after a fork repair has reappended it."""
     body = write.body().SerializeToString(deterministic=True)
-    return hashlib.sha256(f"{write.aspect}/{write.stamp}/".encode() + body).digest()[:16]
+    return hashlib.sha256(f"{write.aspect}/{write.hlc}/".encode() + body).digest()[:16]
 
 
 def repeat_arrival(
@@ -429,11 +429,11 @@ def repeat_arrival(
     """
     subject, placement = move.subject, move.body()
     old_domain, new_domain = placement.moved_from_domain, placement.domain
-    write = partial(proposal.write, principal=move.principal, stamp=move.stamp)
+    write = partial(proposal.write, principal=move.principal, hlc=move.hlc)
     for aspect in MOVED_ASPECTS:
         old_key, new_key = Key(old_domain, subject, aspect), Key(new_domain, subject, aspect)
         # Each lane is recovered separately, so the new domain may have this part of the move.
-        if any(value.stamp > move.stamp for value in proposal.siblings(new_key)):
+        if any(value.hlc > move.hlc for value in proposal.siblings(new_key)):
             continue
         if aspect == NODE_ASSIGNMENT and assignment is not None:
             write(*new_key, assignment, unconfirmed=True)
@@ -522,7 +522,7 @@ def copy_write(
         last_write_wins=not demoted and write.last_write_wins,
         report=report if event.report_source else None,
         # Use the capped timestamp, because the old domain's caps do not apply to the copy.
-        stamp=proposal.state.timestamp_caps.effective_stamp(old_key.domain, old_key.aspect.lane, write),
+        hlc=proposal.state.timestamp_caps.effective_hlc(old_key.domain, old_key.aspect.lane, write),
         moved_from=event_pb2.MovedFrom(
             domain=old_key.domain, dot=dot_to_message(write.dot), context=[dot_to_message(dot) for dot in write.context]
         ),

@@ -63,7 +63,7 @@ CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core
 EVENT_OVERHEAD_BYTES = 8
 RUN_OVERHEAD_BYTES = 384
 
-#: Size of `Event.audit_stamp`, which is added when the commit is built.
+#: Size of `Event.audit_hlc`, which is added when the commit is built.
 AUDIT_TIMESTAMP_BYTES = 9
 
 #: Approximate size above which a causal context must have been padded. A genuine one has a few entries.
@@ -219,7 +219,7 @@ class Proposal:
         unconfirmed: bool = False,
         report: tuple[str, int, int] | None = None,
         moved_from: event_pb2.MovedFrom | None = None,
-        stamp: int | None = None,
+        hlc: int | None = None,
         context: CausalContext | None = None,
         last_write_wins: bool | None = None,
         provenance: event_pb2.Provenance | None = None,
@@ -237,7 +237,7 @@ class Proposal:
             unconfirmed: Whether the write is made autonomously, in place of the master-of-record.
             report: For a node report, the event's `report_source`, `report_sequence` and `report_paid_until_ms`.
             moved_from: The original event, if this is a copy from another domain.
-            stamp: The HLC timestamp. Defaults to the current time.
+            hlc: The HLC timestamp. Defaults to the current time.
             context: The causal context. Defaults to all current values of the key.
             last_write_wins: Overrides the domain's conflict strategy, for an event that represents an earlier one.
             provenance: The manual changes in `body`, if the resource is managed as a file.
@@ -255,8 +255,8 @@ class Proposal:
         causal_context = self._build_context(key, siblings, sequence, context)
         resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
         term = self._terms.get(domain) or self.state.authority.get_term(domain)
-        if stamp is None:
-            stamp = self._clock.tick(self._clock_ms)
+        if hlc is None:
+            hlc = self._clock.tick(self._clock_ms)
         if last_write_wins is None:
             last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
         is_deletion = isinstance(body, facts_pb2.Existence) and not body.exists
@@ -265,7 +265,7 @@ class Proposal:
             subject,
             aspect,
             body,
-            stamp=stamp,
+            hlc=hlc,
             context=causal_context,
             term=term,
             request_id=request_id,
@@ -294,7 +294,7 @@ class Proposal:
             (
                 self._origin,
                 sequence,
-                stamp,
+                hlc,
                 subject,
                 aspect,
                 causal_context,
@@ -520,7 +520,7 @@ class Proposal:
 
     def _observe_timestamps(self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]) -> None:
         """Advances the clock to a run's timestamps, or caps them if a downstream writer dated them in the future."""
-        max_timestamp = max([write.stamp for write in writes if write is not None], default=0)
+        max_timestamp = max([write.hlc for write in writes if write is not None], default=0)
         if not self._clock.is_from_future(max_timestamp, self._clock_ms):
             self._clock.observe(max_timestamp, self._clock_ms)
             return
@@ -531,7 +531,7 @@ class Proposal:
         future_sequences = [
             write.sequence
             for write in writes
-            if write is not None and self._clock.is_from_future(write.stamp, self._clock_ms)
+            if write is not None and self._clock.is_from_future(write.hlc, self._clock_ms)
         ]
         record = build_cap(stream, future_sequences, run.seal.chain_hash, self._clock.tick(self._clock_ms))
         principal = f"controller:{self.identity.controller}"
@@ -547,7 +547,7 @@ class Proposal:
         entries: dict[Savepoint | None, dict[str, int]] = {}
         for draft in self._drafts:
             if draft.stream.lane is Lane.AUDIT and draft.request is not None:
-                entries.setdefault(draft.request, {})[draft.stream.domain] = draft.write.stamp
+                entries.setdefault(draft.request, {})[draft.stream.domain] = draft.write.hlc
         for draft in self._drafts:
             stream, write = draft.stream, draft.write
             if stream.lane is not Lane.AUDIT and (timestamps := entries.get(draft.request)):

@@ -146,7 +146,7 @@ def _get_offset(state: FederationState, domain: str, write: Write) -> int:
 def _write_copy(proposal: Proposal, domain: str, write: Write) -> None:
     """Appends a copy that supersedes `write`. The copy belongs to no request, and has no audit entry."""
     event = event_pb2.Event.FromString(write.raw)
-    event.request_id, event.request_digest, event.audit_stamp = "", b"", 0
+    event.request_id, event.request_digest, event.audit_hlc = "", b"", 0
     if write.origin.controller not in event.recovered_from:
         event.recovered_from.append(write.origin.controller)
     copy = write._replace(

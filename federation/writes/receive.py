@@ -386,6 +386,6 @@ def trim_run(run: event_pb2.Run, after_sequence: int) -> event_pb2.Run:
         first_sequence=after_sequence + 1,
         events=run.events[after_sequence + 1 - run.first_sequence :],
         seal=run.seal,
-        removed_stamp=run.removed_stamp,
+        removed_hlc=run.removed_hlc,
         arrivals=run.arrivals,
     )

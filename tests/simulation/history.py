@@ -44,7 +44,7 @@ class WriteId(NamedTuple):
 
 def identify(domain: str, write: Write) -> WriteId:
     """Returns the identity of a write in a domain."""
-    request = write.request_id or (write.principal, write.stamp, write.event().moved_from.SerializeToString())
+    request = write.request_id or (write.principal, write.hlc, write.event().moved_from.SerializeToString())
     return WriteId(Key(domain, write.subject, write.aspect), request)
 
 
@@ -54,7 +54,7 @@ Execution = tuple[str, str, int]
 
 def get_execution(write: Write) -> Execution:
     """Returns the execution that made a client's write."""
-    return write.request_id, write.origin.controller, write.stamp
+    return write.request_id, write.origin.controller, write.hlc
 
 
 class Tenure(NamedTuple):
@@ -200,11 +200,11 @@ class History:
         limit = ms_to_hlc(time_ms + MAX_AHEAD_MS + 1)
         # Copies and reinstated decisions keep the timestamp of their original.
         if (
-            write.stamp > limit
+            write.hlc > limit
             and not write.event().HasField("moved_from")
-            and all(each.stamp != write.stamp for each in self.by_key[name.key])
+            and all(each.hlc != write.hlc for each in self.by_key[name.key])
         ):
-            raise InvariantViolated("I7", f"{name} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms")
+            raise InvariantViolated("I7", f"{name} is stamped {write.hlc >> 16} ms, at {limit >> 16} ms")
         self.originals.add((name, get_execution(write)))
         self.by_key[name.key].append(write)
         if write.aspect == "stream_sealed":

@@ -134,7 +134,7 @@ class Intrigue:
         self._fleet.history.forged.add(stream)
         self._count += 1
         event = event_pb2.Event(
-            stamp=1 << 62,
+            hlc=1 << 62,
             subject="policies/p0",
             principal="user:forged",
             policy=policy_pb2.PolicySpec(version=f"forged {self._count}"),

@@ -227,7 +227,7 @@ def _view(state: FederationState) -> View:
     for key, siblings in state.table.items():
         winner = state.winner(key)
         assert winner is not None
-        effective = state.timestamp_caps.effective_stamp(key.domain, key.aspect.lane, winner)
+        effective = state.timestamp_caps.effective_hlc(key.domain, key.aspect.lane, winner)
         if len(siblings) == 1:
             view[key.domain][key] = (siblings[0].raw, winner.dot, effective)
         else:
@@ -409,7 +409,7 @@ def _check_strategy(
 
     def order(write: Write, made: Tenure) -> tuple[int, int]:
         kind = 0 if made.last_write_wins else 1 if made.held else -1
-        return kind, root.effective_stamp(key, write)
+        return kind, root.effective_hlc(key, write)
 
     if stands == lost.since and (lost.held or lost.last_write_wins):
         # No transfer above counts against such a value. But the winner's writer may have known a record that lost.
@@ -434,13 +434,13 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     for key, siblings in root.table.items():
         lane = key.aspect.lane
         for write in siblings:
-            if root.effective_stamp(key, write) > now and write.origin.controller in with_peer_clock:
-                _fail("I7", f"{key} by {write.dot} counts as made {write.stamp >> 16} ms, in the future")
+            if root.effective_hlc(key, write) > now and write.origin.controller in with_peer_clock:
+                _fail("I7", f"{key} by {write.dot} counts as made {write.hlc >> 16} ms, in the future")
             if write.origin.controller == fleet.root.name:
                 continue
             stream = StreamId(key.domain, write.origin, lane)
             bound = fleet.history.bound_at_root(stream, write.sequence)
-            effective = root.timestamp_caps.effective_stamp(key.domain, lane, write)
+            effective = root.timestamp_caps.effective_hlc(key.domain, lane, write)
             if bound is not None and effective > bound:
                 _fail("I7", f"{stream} {write.sequence} counts from {effective >> 16} ms, but came by {bound >> 16} ms")
 
@@ -464,12 +464,12 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
             is_copy = all(each[1] != writer for each in executions & history.tenures.keys())
             if (request_id, writer) not in history.audited and not is_copy:
                 _fail("I12", f"{request_id}, executed by {writer}, has no audit entry")
-    at_root = {(write.origin.controller, write.stamp) for _, write in stored if write.aspect == "audit"}
+    at_root = {(write.origin.controller, write.hlc) for _, write in stored if write.aspect == "audit"}
     for member in fleet.members:
         entries = list(iter_writes(member.log.commits, Lane.AUDIT))
-        accounted = at_root | {(w.origin.controller, w.stamp) for s, w in entries if void.covers(s, w.sequence)}
+        accounted = at_root | {(w.origin.controller, w.hlc) for s, w in entries if void.covers(s, w.sequence)}
         for stream, write in entries:
-            if (stream.origin.controller, write.stamp) not in accounted and not is_reported(
+            if (stream.origin.controller, write.hlc) not in accounted and not is_reported(
                 reports, stream.domain, write
             ):
                 _fail("I12", f"the root lacks the audit entry {stream} {write.sequence} of {member.name}")

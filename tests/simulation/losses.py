@@ -137,10 +137,10 @@ def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:
 
 def is_reported(reports: Iterable[facts_pb2.DroppedEvents], domain: str, write: Write) -> bool:
     """Returns whether a report names a write, or counts a write that has no request ID."""
-    name = (write.subject, write.aspect, write.request_id or write.stamp)
+    name = (write.subject, write.aspect, write.request_id or write.hlc)
     return any(
         (not write.request_id and report.count > len(report.events))
-        or any(name == (e.subject, e.aspect, e.request_id or e.stamp) for e in report.events)
+        or any(name == (e.subject, e.aspect, e.request_id or e.hlc) for e in report.events)
         for report in reports
         if report.domain == domain
     )

@@ -107,7 +107,7 @@ def _merge_dropping_losers(original: Callable[..., Any]) -> Callable[..., Any]:
         merged: Siblings = original(held, write)
         if merged is held:
             return held
-        return (max(merged, key=lambda s: (s.term, s.stamp, s.origin)),)
+        return (max(merged, key=lambda s: (s.term, s.hlc, s.origin)),)
 
     return merge
 
@@ -200,7 +200,7 @@ def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _ignore_timestamp_caps(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda timestamp_caps, domain, lane, write: write.stamp
+    return lambda timestamp_caps, domain, lane, write: write.hlc
 
 
 def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -307,7 +307,7 @@ PLANTED: dict[str, PlantedBug] = {
     "master-always-wins": PlantedBug("I6", state_module, "write_weight", _ignore_marks),
     "strategy-turns-winners": PlantedBug("I6", FederationState, "rank", _rank_by_present_strategy),
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
-    "timestamp-caps-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_timestamp_caps),
+    "timestamp-caps-ignored": PlantedBug("I7", TimestampCaps, "effective_hlc", _ignore_timestamp_caps),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "handle_clock_regression", _always(None)),
     "apply-twice": PlantedBug("I9", RunApplier, "_apply_run", _apply_last_twice),

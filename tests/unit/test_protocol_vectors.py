@@ -108,8 +108,8 @@ def dots(write: Write) -> str:
 def describe(label: str, write: Write) -> dict[str, str]:
     return {
         f"{label}: sequence": str(write.sequence),
-        f"{label}: timestamp": f"{write.stamp:#x}",
-        f"{label}: milliseconds": str(hlc_to_ms(write.stamp)),
+        f"{label}: timestamp": f"{write.hlc:#x}",
+        f"{label}: milliseconds": str(hlc_to_ms(write.hlc)),
         f"{label}: context": dots(write),
         f"{label}: term": ".".join(map(str, write.term)),
     }

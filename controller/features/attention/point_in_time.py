@@ -39,7 +39,7 @@ async def build_historical_reader(replica: Replica, domains: Sequence[str], time
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
         transitions = replica.histories.get_transitions(subject, aspect)
-        return [write for write in transitions if hlc_to_ms(write.stamp) <= time_ms]
+        return [write for write in transitions if hlc_to_ms(write.hlc) <= time_ms]
 
     def describe(source: str) -> Sequence[Condition]:
         return evaluator.evaluate(source)[1].conditions

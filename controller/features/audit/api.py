@@ -77,7 +77,7 @@ class AuditService(ServicePart):
             last_cursor = parse_cursor(page.after.removeprefix(_NAME_UNKNOWN))
         async with aclosing(reader.newest_first(last_cursor)) as entries:
             async for cursor, entry in entries:
-                if hlc_to_ms(cursor.stamp) < query.start_ms:
+                if hlc_to_ms(cursor.hlc) < query.start_ms:
                     break
                 matched_entry = entry if entry is not None and query.matches_ignoring_time(entry) else None
                 is_page_full = (

@@ -29,19 +29,19 @@ class AuditCursor(NamedTuple):
     """An audit event's position in the list order."""
 
     #: The event's effective creation time as an HLC timestamp, according to the stream index.
-    stamp: int
+    hlc: int
     stream: StreamId
     sequence: int
 
     @property
     def sort_key(self) -> tuple[int, StreamId, int]:
         """Sort key, newest first."""
-        return -self.stamp, self.stream, -self.sequence
+        return -self.hlc, self.stream, -self.sequence
 
     def encode(self) -> str:
         """Encodes the cursor for a page token."""
         origin = self.stream.origin
-        return f"{self.stamp}/{self.sequence}/{origin.incarnation}/{origin.controller}/{self.stream.domain}"
+        return f"{self.hlc}/{self.sequence}/{origin.incarnation}/{origin.controller}/{self.stream.domain}"
 
 
 def build_time_cursor(wall_ms: int) -> AuditCursor:
@@ -67,7 +67,7 @@ def to_audit_entry(stream: StreamId, sequence: int, event: event_pb2.Event) -> a
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
         sequence=sequence,
-        time=timestamp(min(hlc_to_ms(event.stamp), MAX_SECONDS * 1000)),
+        time=timestamp(min(hlc_to_ms(event.hlc), MAX_SECONDS * 1000)),
         record=event.audit,
         event=format_event_name(stream, sequence),
     )
@@ -95,8 +95,8 @@ class AuditLog:
         """Returns an event's HLC timestamp and audit entry. Raises `LogError`."""
         event = event_pb2.Event.FromString(await self._read_event(stream, sequence))
         if not event.HasField("audit") or self._replica.state.streams[stream].has_skipped(sequence):
-            return event.stamp, None
-        return event.stamp, to_audit_entry(stream, sequence, event)
+            return event.hlc, None
+        return event.hlc, to_audit_entry(stream, sequence, event)
 
     async def _read_event(self, stream: StreamId, sequence: int) -> bytes:
         if (stream, sequence) not in self._commit_events:
@@ -134,7 +134,7 @@ class AuditReader(AuditLog):
         for stream, stream_state in self._streams.items():
             run = stream_state.index.find_run(stream_state.applied)
             if after is not None:
-                run = min(run, stream_state.index.first_run_after(after.stamp))
+                run = min(run, stream_state.index.first_run_after(after.hlc))
             if stream_state.applied:
                 runs.append((-stream_state.index.run_timestamp(run), stream, run))
         heapq.heapify(runs)

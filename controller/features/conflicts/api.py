@@ -64,7 +64,7 @@ class ConflictService(ServicePart):
         if request.HasField("as_of_time"):
             state_view = await read_past_conflicts(self._replica, is_domain_in_scope, parse_as_of_time_ms(request))
         newest_first = sorted(
-            f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
+            f"{END_OF_TIME - write.hlc:017x}/{conflict_id}"
             for conflict_id, (key, write) in get_conflict_ledger(state_view).recorded.items()
             if is_domain_in_scope(key.domain)
             and (not request.states or _get_conflict_state(state_view, conflict_id) in request.states)
@@ -292,7 +292,7 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
         resource=key.subject if is_globally_named else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
         state=_get_conflict_state(state_view, conflict_id),
-        record_time=timestamp(hlc_to_ms(write.stamp)),
+        record_time=timestamp(hlc_to_ms(write.hlc)),
     )
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
@@ -319,8 +319,8 @@ def _build_value_message(
         unconfirmed=recorded_value.unconfirmed,
         event=format_value_event_name(key.domain, key.aspect, recorded_value),
     )
-    if recorded_value.effective_stamp:
-        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_stamp)))
+    if recorded_value.effective_hlc:
+        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_hlc)))
     event = _find_event(state_view, key, recorded_value)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)

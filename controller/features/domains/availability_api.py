@@ -199,7 +199,7 @@ class _AvailabilityReport:
     def _add_transition(self, ref: EventRef, event: event_pb2.Event) -> None:
         """Counts a transition, and queues the preceding transition if the node's tally is incomplete."""
         subject, link = ref.key.subject, event.link_state
-        since_ms = optional_ms(link, "since") or hlc_to_ms(event.stamp)
+        since_ms = optional_ms(link, "since") or hlc_to_ms(event.hlc)
         # A transition copied from another domain is visited again as the original, so count the outage only there.
         previous_mode = 0 if event.HasField("moved_from") else link.previous_mode
         if not self._tallies[subject][1].add(link.mode, previous_mode, since_ms):

@@ -104,4 +104,4 @@ class StatePeriod:
 
     def _get_position(self, key: Key, write: Write) -> WritePosition:
         reader, ref = self.reader, EventRef(key, write.dot)
-        return WritePosition(reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp))
+        return WritePosition(reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.hlc))

@@ -128,7 +128,7 @@ def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str)
         state=enum_field_name(body, field),
         text=body.reason,
         principal=write.principal,
-        event_time=timestamp(min(hlc_to_ms(write.stamp), node.since_ms)),
+        event_time=timestamp(min(hlc_to_ms(write.hlc), node.since_ms)),
     )
 
 

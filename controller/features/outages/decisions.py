@@ -151,7 +151,7 @@ class DecisionReader:
         return audit_pb2.AuditEntry(
             domain=key.domain,
             controller=stored_event.write.origin.controller,
-            time=timestamp(hlc_to_ms(stored_event.event.stamp)),
+            time=timestamp(hlc_to_ms(stored_event.event.hlc)),
             record=record,
         )
 

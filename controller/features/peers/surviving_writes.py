@@ -50,7 +50,7 @@ async def list_surviving_writes(
     scanned_count = 0
     async with aclosing(reader.newest_first(None)) as entries:
         async for cursor, entry in entries:
-            if hlc_to_ms(cursor.stamp) < since_ms:
+            if hlc_to_ms(cursor.hlc) < since_ms:
                 break
             scanned_count += 1
             if scanned_count > MAX_SCANNED_ENTRIES:

@@ -128,7 +128,7 @@ class NodeUpdate:
             for artifact in index.all_artifacts(domain)
             if artifact.exists and artifact.claim.component == component
         ]
-        artifacts.sort(key=lambda artifact: artifact.write.stamp, reverse=True)
+        artifacts.sort(key=lambda artifact: artifact.write.hlc, reverse=True)
         versions = format_name_list(artifact.claim.version for artifact in artifacts)
         return f"artifacts exist for {versions}" if versions else "see `get artifacts`"
 

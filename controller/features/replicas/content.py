@@ -64,7 +64,7 @@ class ContentMethods(ServicePart):
             raise InvalidField("store", "is required")
         self._record_activity(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
         reply = await self._additions[request.store].poll(request)
-        reply.feed_stamp = self._feeds.own_stamp
+        reply.feed_digest = self._feeds.own_digest
         if self._replica.is_leader:
             reply.is_leader_stalled = self._replica.is_stalled
         return reply

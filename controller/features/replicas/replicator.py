@@ -247,7 +247,7 @@ class ContentReplicator:
         try:
             while index_task is not None or self._loaded_credentials() is credentials:
                 reply = await stub.GetAdditions(request, timeout=MESSAGE_TIMEOUT_S)
-                self._feeds.record_replica_stamp(request.source, reply.feed_stamp)
+                self._feeds.record_replica_digest(request.source, reply.feed_digest)
                 if reply.HasField("is_leader_stalled"):
                     self._replica.record_leader_status(is_stalled=reply.is_leader_stalled)
                 if reply.has_gap or (index_task is None and not request.has_index):

@@ -131,7 +131,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             if (document := await self._read_blob(domain, blob)) is not None
         }
         stored = self.state.winner(Key(domain, subject, ARTIFACT))
-        written_ms = hlc_to_ms(stored.stamp) if stored and stored.body() == spec else None
+        written_ms = hlc_to_ms(stored.hlc) if stored and stored.body() == spec else None
         summary_trust = collect_summary_trust(self.state, trust_domain, written_ms)
         verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *summary_trust)
         if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:

@@ -44,7 +44,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     siblings = state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
         return _normalize_states(siblings[0].body()) if siblings else Assignment()
-    records = [write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))]
+    records = [write.body() for write in sorted(siblings, key=lambda write: (write.hlc, write.dot))]
     merged_record = Assignment(generation=max(record.generation for record in records))
     latest_steps: dict[str, Step] = {}
     for record in records:

@@ -217,7 +217,7 @@ def get_delivery_record(state_view: StateView, key: Key[command_pb2.Delivery]) -
     if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
         return winner
     results = (write for write in state_view.siblings(key) if write.event().delivery.state in _OUTCOMES)
-    return max(results, key=lambda write: write.stamp, default=winner)
+    return max(results, key=lambda write: write.hlc, default=winner)
 
 
 def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.Delivery:
@@ -312,11 +312,11 @@ def build_command_view(
         etag=_compute_etag(state_view, [*cancel_keys, *delivery_keys]),
     )
     if cancels:
-        first_cancel = min(cancels, key=lambda write: write.stamp)
+        first_cancel = min(cancels, key=lambda write: write.hlc)
         view.cancel_requested = True
         view.cancel_reason = first_cancel.body().reason
         view.cancel_principal = first_cancel.principal
-        view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first_cancel.stamp)))
+        view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first_cancel.hlc)))
     return view
 
 

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
+from souverix.internal.v1.facts_pb2 import LimitAck
+
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.gauges.changes import has_same_state, is_repetition
 from controller.fleet.gauges.thresholds import (
@@ -33,7 +35,6 @@ from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import LimitAck
 from souverix.v1.node_pb2 import ActualState
 
 #: Time between slots. The reports of one slot share a commit and a sync frame, which cost far more than a report.
@@ -262,7 +263,7 @@ def publish_reports(proposal: Proposal, nodes: Iterable[NodeRef]) -> int:
                 principal=held.principal,
                 report=(event.report_source, event.report_sequence, event.report_paid_until_ms),
                 # The original time dates the gauges, and makes the copy lose to any newer concurrent report.
-                stamp=proposal.state.effective_stamp(Key(*node, LOCAL_REPORT), held),
+                hlc=proposal.state.effective_hlc(Key(*node, LOCAL_REPORT), held),
             )
         handled_count += 1
         if proposal.is_full:

@@ -90,14 +90,14 @@ class LifecycleEvidence:
     """
 
     recorded: lifecycle_pb2.LifecycleState
-    recorded_stamp: int
+    recorded_hlc: int
     #: When the node was last registered, or its hardware was last replaced. Only used for an ENROLLED node.
     provisioned_timestamp: int
     link: connectivity_pb2.LinkState
-    link_stamp: int
+    link_hlc: int
     report: node_pb2.ActualState
     #: When the report was last known to be current. Advances while the node stays connected (`REPORTED_WITHIN_MS`).
-    report_stamp: int
+    report_hlc: int
 
 
 def read_lifecycle_evidence(
@@ -116,12 +116,12 @@ def read_lifecycle_evidence(
         read_history: Returns the past writes to a subject's aspect, oldest first.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    effective_stamp = committed_state(state_view).effective_stamp
+    effective_hlc = committed_state(state_view).effective_hlc
 
     def read_with_timestamp(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
         write = state_view.winner(key)
-        return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)
+        return (write.body(), effective_hlc(key, write)) if write is not None else (empty, 0)
 
     lifecycle = read_with_timestamp(LIFECYCLE, lifecycle_pb2.LifecycleState())
     stage = get_lifecycle_stage(lifecycle[0])
@@ -139,7 +139,7 @@ def read_lifecycle_evidence(
     if stage is LifecycleStage.ENROLLED and report[1]:
         key = Key(domain, subject, LIFECYCLE)
         provisioned_timestamps += [
-            effective_stamp(key, write)
+            effective_hlc(key, write)
             for write in read_history(subject, LIFECYCLE)
             if get_lifecycle_stage(write.body()) is LifecycleStage.PROVISIONING
         ]
@@ -168,8 +168,8 @@ def immediate_transitions(evidence: LifecycleEvidence, automation: Automation) -
     stage, link = get_lifecycle_stage(evidence.recorded), evidence.link
     provisioned_timestamp = evidence.provisioned_timestamp
     if stage is LifecycleStage.PROVISIONING:
-        provisioned_timestamp = evidence.recorded_stamp
-        is_admitted = evidence.link_stamp > provisioned_timestamp and link.mode in ADMITTED_MODES
+        provisioned_timestamp = evidence.recorded_hlc
+        is_admitted = evidence.link_hlc > provisioned_timestamp and link.mode in ADMITTED_MODES
         if automation.enrollment != AUTOMATIC or not is_admitted:
             return requests
         reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[:MAX_REASON_CHARS]
@@ -195,7 +195,7 @@ def find_pending_transition(evidence: LifecycleEvidence, automation: Automation)
 
     A node recovers automatically only if it was degraded because of its health, not by a failed update or an operator.
     """
-    if automation.health != AUTOMATIC or not has_current_report(evidence, evidence.recorded_stamp):
+    if automation.health != AUTOMATIC or not has_current_report(evidence, evidence.recorded_hlc):
         return None
     lifecycle, runtime = evidence.recorded, evidence.report.runtime
     stage = get_lifecycle_stage(lifecycle)
@@ -215,7 +215,7 @@ def find_pending_transition(evidence: LifecycleEvidence, automation: Automation)
 
 def has_current_report(evidence: LifecycleEvidence, timestamp: int) -> bool:
     """Returns whether the node has a current report that is newer than the HLC timestamp `timestamp`."""
-    return evidence.link.mode in CURRENT_REPORT_MODES and evidence.report_stamp > timestamp
+    return evidence.link.mode in CURRENT_REPORT_MODES and evidence.report_hlc > timestamp
 
 
 def will_report_become_current(evidence: LifecycleEvidence) -> bool:
@@ -224,7 +224,7 @@ def will_report_become_current(evidence: LifecycleEvidence) -> bool:
     This applies to a report that predates the last lifecycle transition. Nodes report only changes, so a connected node
     that sends nothing new confirms its last report.
     """
-    is_older = 0 < evidence.report_stamp <= evidence.recorded_stamp
+    is_older = 0 < evidence.report_hlc <= evidence.recorded_hlc
     return is_older and evidence.link.mode in LINKED_MODES and not is_stable(evidence.recorded, evidence.report)
 
 

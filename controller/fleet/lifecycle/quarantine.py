@@ -50,7 +50,7 @@ def quarantine_for_breach(
     lifecycle, runtime = evidence.recorded, evidence.report.runtime
     by_controller = lifecycle.decided_by.startswith("controller:")
     if get_lifecycle_stage(lifecycle) not in SERVING_STAGES or not has_current_report(
-        evidence, 0 if by_controller else evidence.recorded_stamp
+        evidence, 0 if by_controller else evidence.recorded_hlc
     ):
         return None
     duration_text = f"for {grace_period_s(rules, breach):g} s"

@@ -372,7 +372,7 @@ def _owner_decisions(state_view: StateView, rollout: RolloutId) -> DecisionLogDr
 def _merge_decisions(state_view: StateView, key: Key[RolloutDecisionLog]) -> RolloutDecisionLog:
     """Combines the concurrent values of a key into a new message."""
     values = [
-        write.body() for write in sorted(state_view.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot))
+        write.body() for write in sorted(state_view.siblings(key), key=lambda sibling: (sibling.hlc, sibling.dot))
     ]
     if len(values) < 2:
         return values[0] if values else RolloutDecisionLog()

@@ -628,7 +628,7 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
     For example, if the winner has [3a, 2, 1] and the loser has [3b, 2, 1], newest first, the result is [3a, 3b, 2, 1].
     The winner is identified by its spec digest, so the order is consistent with any conflict strategy.
     """
-    indexes = [write.body() for write in sorted(writes, key=lambda sibling: (sibling.stamp, sibling.dot), reverse=True)]
+    indexes = [write.body() for write in sorted(writes, key=lambda sibling: (sibling.hlc, sibling.dot), reverse=True)]
     if len(indexes) < 2:
         return indexes[0] if indexes else RevisionIndex()
     digest = spec_digest(spec)

@@ -93,7 +93,7 @@ def _issued_before_s(state_view: StateView, key: Key, write: Write) -> int:
     """
     before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
     effective_time_ms = get_effective_ms(state_view, key, write)
-    if effective_time_ms == hlc_to_ms(write.stamp):
+    if effective_time_ms == hlc_to_ms(write.hlc):
         return before_s
     return min(before_s, (effective_time_ms + MAX_AHEAD_MS) // 1000)
 

@@ -215,7 +215,7 @@ class ReleaseIndex:
             keys = (Key(domain, subject, RELEASE_CLAIM) for subject in state.iter_subjects(domain, "releases"))
             # A claim by the master-of-record takes precedence over a claim written on its behalf.
             ranked_claims = sorted(
-                (write.unconfirmed, state.effective_stamp(key, write), _decode_claim(write.raw))
+                (write.unconfirmed, state.effective_hlc(key, write), _decode_claim(write.raw))
                 for key in keys
                 for write in self._state_view.siblings(key)
             )

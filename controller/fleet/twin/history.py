@@ -68,7 +68,7 @@ class Histories:
     def get_transitions(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
         """Returns a subject's transitions for one aspect, in chronological order."""
         stamped_writes = [
-            (self._state.effective_stamp(Key(domain, subject, aspect), write), write)
+            (self._state.effective_hlc(Key(domain, subject, aspect), write), write)
             for domain, write in self._iter_transitions(subject)
             if write.aspect == aspect
         ]

@@ -152,7 +152,7 @@ def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_cloc
         return attacked.root.streams(HOSTILE)[f"{ROOT}-control", "control"][0]
 
     before = written_by_root()
-    run = attacked.forger("1-2").run(HOSTILE, "early", stamp=ms_to_hlc(now_ms + year_ms))
+    run = attacked.forger("1-2").run(HOSTILE, "early", hlc=ms_to_hlc(now_ms + year_ms))
     with attacked.child() as child:
         child.begin()
         child.send_runs(run)

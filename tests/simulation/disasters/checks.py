@@ -100,10 +100,10 @@ class Checks:
 
         Peers then witness the repetition, which is checked separately, and which a revocation can void.
         """
-        others = {each.write.stamp for each in self._administrator.withdrawals}
-        others.discard(withdrawal.write.stamp)
+        others = {each.write.hlc for each in self._administrator.withdrawals}
+        others.discard(withdrawal.write.hlc)
         return withdrawal.predates_restore and all(
-            write.stamp in others and not covers(write.context, withdrawal.write.dot)
+            write.hlc in others and not covers(write.context, withdrawal.write.dot)
             for write in state.siblings(withdrawal.key)
         )
 

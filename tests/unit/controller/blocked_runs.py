@@ -27,10 +27,10 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
         yield await federation.start_root()
 
 
-def build_run(signer: Ed25519Signer, stamp: int) -> event_pb2.Run:
+def build_run(signer: Ed25519Signer, hlc: int) -> event_pb2.Run:
     """Returns a run with the zone's first entry, "late"."""
     record = audit_pb2.AuditRecord(action="late")
-    events = [event_pb2.Event(stamp=stamp, subject="audit/zone-control", audit=record).SerializeToString()]
+    events = [event_pb2.Event(hlc=hlc, subject="audit/zone-control", audit=record).SerializeToString()]
     return event_pb2.Run(
         stream=stream_to_message(ZONE_STREAM),
         first_sequence=1,
@@ -44,7 +44,7 @@ async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event
     """The stored entry "late", whose signing key is unknown (pending) or does not match the signature (quarantined)."""
     signer = Ed25519Signer.generate()
     await root.declare("zone", "global", "zone-control", master="zone-control", signer=Ed25519Signer.generate())
-    run = build_run(signer, stamp=1)
+    run = build_run(signer, hlc=1)
     run.seal.signature = bytes(64)
     await root.submit(lambda proposal: proposal.receive("zone-control", run))
     if request.param == "quarantined":

@@ -76,7 +76,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
     """Returns a run at the region that was signed with an old key, before the region knew about the new one."""
     old = tree.zone.signer
     event = event_pb2.Event(
-        stamp=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("late"))
+        hlc=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("late"))
     ).SerializeToString()
     stream = stream_of(tree.zone, Lane.STATE)
     run = event_pb2.Run(

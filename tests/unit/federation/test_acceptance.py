@@ -289,7 +289,7 @@ def timestamp_cap_run(writer: MemoryController, domain: str, **fields: object) -
         lane=int(Lane.STATE),
         first_sequence=1,
         last_sequence=1,
-        received_stamp=1,
+        received_hlc=1,
     )
     for name, value in fields.items():
         setattr(record, name, value)

@@ -22,8 +22,8 @@ def test_tick_follows_the_wall_clock() -> None:
 @given(st.lists(st.integers(NOW, NOW + MAX_AHEAD_MS), min_size=2, max_size=30))
 def test_ticks_increase_despite_a_small_backward_clock_jump(walls: list[int]) -> None:
     clock = HybridClock()
-    stamps = [clock.tick(wall) for wall in walls]
-    assert stamps == sorted(set(stamps))
+    hlcs = [clock.tick(wall) for wall in walls]
+    assert hlcs == sorted(set(hlcs))
 
 
 @given(st.lists(st.integers(0, 2**40), min_size=1, max_size=30), st.integers(0, 2**40))

@@ -32,7 +32,7 @@ UNKNOWN_BODY = b"\xfa\x3f\x02hi"
 
 def policy_event(**fields: object) -> event_pb2.Event:
     return event_pb2.Event(
-        stamp=7,
+        hlc=7,
         subject="policies/p1",
         policy=policy_pb2.PolicySpec(version="v1"),
         **fields,  # type: ignore[arg-type]
@@ -67,7 +67,7 @@ def test_decoded_write_has_the_event_fields_and_original_bytes() -> None:
     write = EventDecoder().decode(STREAM, 9, raw)
 
     assert write is not None
-    assert (write.dot, write.stamp, write.subject, write.aspect) == (Dot(STREAM.origin, 9), 7, "policies/p1", "policy")
+    assert (write.dot, write.hlc, write.subject, write.aspect) == (Dot(STREAM.origin, 9), 7, "policies/p1", "policy")
     assert (write.context, write.resolves, write.term) == ((dot,), (dot,), (1, 2))
     assert (write.request_id, write.principal, write.unconfirmed) == ("r1", "user:alice", True)
     assert write.raw is raw
@@ -92,7 +92,7 @@ def test_event_round_trips(context: CausalContext) -> None:
         "policies/p1",
         POLICY,
         body,
-        stamp=7,
+        hlc=7,
         context=context,
         term=(1, 2),
         request_id="r1",
@@ -117,7 +117,7 @@ def test_event_references_its_own_origin_by_sequence_only() -> None:
         "policies/p1",
         POLICY,
         policy_pb2.PolicySpec(),
-        stamp=7,
+        hlc=7,
         context=(Dot(STREAM.origin, 3),),
         term=(),
         request_id="",
@@ -133,7 +133,7 @@ def test_event_references_its_own_origin_by_sequence_only() -> None:
 
 @pytest.mark.parametrize("lane", UNKNOWN_ASPECTS)
 def test_an_event_of_a_later_release_has_the_unknown_aspect_of_its_lane(lane: Lane) -> None:
-    raw = event_pb2.Event(stamp=7, subject="x").SerializeToString() + UNKNOWN_BODY
+    raw = event_pb2.Event(hlc=7, subject="x").SerializeToString() + UNKNOWN_BODY
     write = EventDecoder().decode(STREAM._replace(lane=lane), 1, raw)
     assert write is not None
     assert (write.subject, write.aspect, write.raw) == ("x", UNKNOWN_ASPECTS[lane], raw)
@@ -142,7 +142,7 @@ def test_an_event_of_a_later_release_has_the_unknown_aspect_of_its_lane(lane: La
 
 
 def test_an_audit_entry_of_a_later_release_is_kept_without_effect() -> None:
-    raw = event_pb2.Event(stamp=7, subject="x").SerializeToString() + UNKNOWN_BODY
+    raw = event_pb2.Event(hlc=7, subject="x").SerializeToString() + UNKNOWN_BODY
     assert EventDecoder().decode(STREAM._replace(lane=Lane.AUDIT), 1, raw) is None
 
 
@@ -171,7 +171,7 @@ def each(run: event_pb2.Run) -> list[Write | None]:
 
 @pytest.mark.parametrize("count", [1, 3, 4, 50])
 def test_run_decoding_matches_per_event_decoding(count: int) -> None:
-    unknown = event_pb2.Event(stamp=7, subject="x").SerializeToString() + UNKNOWN_BODY
+    unknown = event_pb2.Event(hlc=7, subject="x").SerializeToString() + UNKNOWN_BODY
     events = [policy_event(term=[1, n]).SerializeToString() for n in range(count)]
     events[count // 2] = unknown
     run = run_of(events)

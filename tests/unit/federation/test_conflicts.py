@@ -15,16 +15,16 @@ KEY = Key("edge-a1", "policies/p1", POLICY)
 ORIGINS = {name: Origin(name, "1") for name in "abcr"}
 
 
-def write(name: str, *, resolves: str = "", stamp: int = 0, raw: bytes = b"") -> Write:
+def write(name: str, *, resolves: str = "", hlc: int = 0, raw: bytes = b"") -> Write:
     dots = tuple(Dot(ORIGINS[n], 1) for n in resolves)
-    return Write(ORIGINS[name], 1, stamp, KEY.subject, KEY.aspect, dots, (), "", "", False, dots, raw)
+    return Write(ORIGINS[name], 1, hlc, KEY.subject, KEY.aspect, dots, (), "", "", False, dots, raw)
 
 
 A, B, C = write("a"), write("b"), write("c")
 
 
 def rank(_: Key, write: Write) -> Precedence:
-    return Precedence((), Weight.MASTER_OF_RECORD, write.stamp)
+    return Precedence((), Weight.MASTER_OF_RECORD, write.hlc)
 
 
 def never_here(_: Key, __: Dot) -> bool:
@@ -133,11 +133,11 @@ def test_record_ends_the_wait_for_values() -> None:
 
 
 def test_record_lists_siblings_winner_first_with_effective_timestamps() -> None:
-    late, early = write("a", stamp=9, raw=b"late"), write("b", stamp=1, raw=b"early")
+    late, early = write("a", hlc=9, raw=b"late"), write("b", hlc=1, raw=b"early")
     due = UnrecordedConflict(KEY, "id", (late.dot, early.dot), {w.dot: w for w in (early, late)})
     record = build_conflict_record(due, rank, resolved=False)
     assert (record.domain, record.subject, record.aspect) == KEY
-    assert [(s.controller, s.effective_stamp, s.event) for s in record.siblings] == [
+    assert [(s.controller, s.effective_hlc, s.event) for s in record.siblings] == [
         ("a", 9, b"late"),
         ("b", 1, b"early"),
     ]
@@ -146,7 +146,7 @@ def test_record_lists_siblings_winner_first_with_effective_timestamps() -> None:
 
 def test_oversized_record_omits_the_winning_value_first() -> None:
     large = bytes(MAX_RECORDED_VALUES_BYTES // 2 + 1)
-    winner, loser = write("a", stamp=9, raw=large), write("b", stamp=1, raw=large)
+    winner, loser = write("a", hlc=9, raw=large), write("b", hlc=1, raw=large)
     due = UnrecordedConflict(KEY, "id", (winner.dot, loser.dot), {w.dot: w for w in (winner, loser)})
     record = build_conflict_record(due, rank, resolved=False)
     assert [len(s.event) for s in record.siblings] == [0, len(large)]

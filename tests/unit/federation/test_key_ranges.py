@@ -61,7 +61,7 @@ def forged(
     at = controller.state.received(stream) if first is None else first - 1
     follows = controller.state.chain_hash(stream) if first is None else chain_start(stream)
     event = event_pb2.Event(
-        stamp=1 << 60, subject="policies/p1", principal="user:forger", policy=policy_pb2.PolicySpec(version=version)
+        hlc=1 << 60, subject="policies/p1", principal="user:forger", policy=policy_pb2.PolicySpec(version=version)
     ).SerializeToString()
     return event_pb2.Run(
         stream=own_runs(controller)[0].stream,
@@ -150,7 +150,7 @@ def test_events_beyond_a_keys_range_are_undone_once_the_range_is_known(
     root.receive_from(region)
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
     event = event_pb2.Event(
-        stamp=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("evil"))
+        hlc=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("evil"))
     ).SerializeToString()
     forgery = event_pb2.Run(
         stream=stream_pb2.StreamId(

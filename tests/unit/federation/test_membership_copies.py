@@ -166,13 +166,13 @@ def test_a_zone_cannot_keep_a_lost_revocation_from_being_reinstated(
     [lost] = root.state.siblings(key)
     reconcile(root)
     restore(root, backup)
-    stamp, context = {
-        "timestamp": (lost.stamp, ()),
+    hlc, context = {
+        "timestamp": (lost.hlc, ()),
         "past context": (None, (lost.dot,)),
         "future context": (None, (Dot(root.identity.origin, 10**9),)),
     }[forgery]
     spec = revocation_pb2.RevocationSpec()
-    zone.submit(lambda p: p.write(*key, spec, principal="", stamp=stamp, context=context))
+    zone.submit(lambda p: p.write(*key, spec, principal="", hlc=hlc, context=context))
     root.receive_from(zone)
 
     reconcile(root)

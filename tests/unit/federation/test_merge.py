@@ -36,7 +36,7 @@ def write(
     sequence: int,
     context: CausalContext = (),
     *,
-    stamp: int = 0,
+    hlc: int = 0,
     term: Term = (),
     request: tuple[str, str] = ("", ""),
     unconfirmed: bool = False,
@@ -50,7 +50,7 @@ def write(
     return Write(
         origin,
         sequence,
-        stamp,
+        hlc,
         KEY.subject,
         aspect,
         context,
@@ -64,7 +64,7 @@ def write(
 
 
 def rank(_: Key, write: Write) -> Precedence:
-    return Precedence(write.term, write_weight(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp)
+    return Precedence(write.term, write_weight(unconfirmed=write.unconfirmed, last_write_wins=False), write.hlc)
 
 
 def folded(writes: list[Write]) -> Siblings:
@@ -89,7 +89,7 @@ def histories(draw: st.DrawFn) -> list[Write]:
             origin,
             sequence,
             context_after(seen),
-            stamp=chance.randrange(4),
+            hlc=chance.randrange(4),
             term=(1, chance.randrange(3)),
             unconfirmed=chance.random() < 0.4,
         )
@@ -135,8 +135,8 @@ def test_winner_and_etag_do_not_depend_on_order(history: list[Write], chance: ra
 
 
 def test_causally_later_write_supersedes_regardless_of_clocks() -> None:
-    first = write(A, 1, stamp=900, term=(9,))
-    second = write(B, 1, (Dot(A, 1),), stamp=1, term=(1,))
+    first = write(A, 1, hlc=900, term=(9,))
+    second = write(B, 1, (Dot(A, 1),), hlc=1, term=(1,))
     assert folded([first, second]) == (second,)
     assert folded([second, first]) == (second,)
 
@@ -147,29 +147,29 @@ def test_write_merges_without_waiting_for_its_causal_predecessors() -> None:
 
 
 def test_winner_is_chosen_by_term_master_time_origin_and_sequence() -> None:
-    old_term = write(A, 1, stamp=99, term=(1, 1))
-    early = write(A, 2, stamp=5, term=(1, 2))
-    late = write(B, 1, stamp=6, term=(1, 2))
-    later_origin = write(C, 1, stamp=6, term=(1, 2))
+    old_term = write(A, 1, hlc=99, term=(1, 1))
+    early = write(A, 2, hlc=5, term=(1, 2))
+    late = write(B, 1, hlc=6, term=(1, 2))
+    later_origin = write(C, 1, hlc=6, term=(1, 2))
     assert pick_winner(KEY, (old_term, early), rank) is early
     assert pick_winner(KEY, (late, early), rank) is late
     assert pick_winner(KEY, (later_origin, late), rank) is later_origin
-    in_its_place = write(C, 2, stamp=99, term=(1, 2), unconfirmed=True)
+    in_its_place = write(C, 2, hlc=99, term=(1, 2), unconfirmed=True)
     assert pick_winner(KEY, (early, in_its_place), rank) is early
     assert pick_winner(KEY, (old_term, in_its_place), rank) is in_its_place
 
 
 def test_conflicting_siblings_are_listed_winner_first() -> None:
-    loser, winner = write(A, 1, stamp=1), write(B, 1, stamp=2)
+    loser, winner = write(A, 1, hlc=1), write(B, 1, hlc=2)
     assert conflicting_writes(KEY, (loser, winner), rank) == (winner, loser)
     assert conflicting_writes(KEY, (winner,), rank) == ()
 
 
 def test_equal_values_conflict_only_when_a_different_value_is_added() -> None:
     same = policy_pb2.PolicySpec(version="v1")
-    one, other = write(A, 1, value=same), write(B, 1, value=same, stamp=1)
+    one, other = write(A, 1, value=same), write(B, 1, value=same, hlc=1)
     assert conflicting_writes(KEY, (one, other), rank) == ()
-    third = write(C, 1, stamp=2)
+    third = write(C, 1, hlc=2)
     assert conflicting_writes(KEY, (one, other, third), rank) == (third, other, one)
 
 
@@ -191,14 +191,14 @@ def test_aspect_with_one_writer_is_never_in_conflict() -> None:
 
 def test_request_executed_twice_is_not_a_conflict() -> None:
     request = ("user:alice", "r1")
-    twice = (write(A, 1, request=request, stamp=1), write(B, 1, request=request, stamp=2))
+    twice = (write(A, 1, request=request, hlc=1), write(B, 1, request=request, hlc=2))
     assert conflicting_writes(KEY, twice, rank) == ()
 
 
 def test_one_request_executed_twice_counts_once_against_another_write() -> None:
     request = ("user:alice", "r1")
-    older, newer = write(A, 1, request=request, stamp=1), write(B, 1, request=request, stamp=2)
-    other = write(C, 1, stamp=3)
+    older, newer = write(A, 1, request=request, hlc=1), write(B, 1, request=request, hlc=2)
+    other = write(C, 1, hlc=3)
     assert conflicting_writes(KEY, (older, newer, other), rank) == (other, newer)
 
 

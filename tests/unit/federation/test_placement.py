@@ -124,7 +124,7 @@ def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context(
     assert after is not None
 
     assert after.body() == before.body()
-    assert (after.stamp, after.request_id, after.principal) == (before.stamp, before.request_id, before.principal)
+    assert (after.hlc, after.request_id, after.principal) == (before.hlc, before.request_id, before.principal)
     assert after.context == ()
     assert after.term == fleet.root.state.authority.get_term(NEW)
     moved_from = after.event().moved_from
@@ -152,7 +152,7 @@ def test_copy_made_after_a_backward_clock_jump_is_capped_like_its_original(was_a
     for domain in (OLD, NEW):
         key = Key(domain, NODE, DESIRED_STATE)
         (write,) = root.state.siblings(key)
-        assert 0 <= hlc_to_ms(root.state.effective_stamp(key, write)) - true_ms <= MAX_AHEAD_MS
+        assert 0 <= hlc_to_ms(root.state.effective_hlc(key, write)) - true_ms <= MAX_AHEAD_MS
 
 
 def test_all_siblings_are_copied_and_stay_concurrent() -> None:

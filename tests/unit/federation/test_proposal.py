@@ -97,9 +97,9 @@ def test_write_lists_the_siblings_that_it_resolves(root: MemoryController, regio
 
 
 def test_moved_event_keeps_its_timestamp_and_is_concurrent_with_unobserved_values(region: MemoryController) -> None:
-    first = region.write_policy("region-a", "v1", stamp=5, context=EMPTY_CONTEXT)
-    second = region.write_policy("region-a", "v2", stamp=6, context=EMPTY_CONTEXT)
-    assert (first.stamp, second.stamp) == (5, 6)
+    first = region.write_policy("region-a", "v1", hlc=5, context=EMPTY_CONTEXT)
+    second = region.write_policy("region-a", "v2", hlc=6, context=EMPTY_CONTEXT)
+    assert (first.hlc, second.hlc) == (5, 6)
     assert set(region.state.siblings(POLICY)) == {first, second}
     assert second.resolves == ()
 
@@ -251,7 +251,7 @@ def test_clock_follows_plausible_timestamps(root: MemoryController, region: Memo
     region.now_ms += MAX_AHEAD_MS
     seen = region.write_policy("region-a", "v1")
     root.receive_from(region)
-    assert root.clock.last >= seen.stamp
+    assert root.clock.last >= seen.hlc
     assert not [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
 
 
@@ -268,7 +268,7 @@ def test_upstream_controller_caps_future_timestamps(root: MemoryController, regi
     record = winner.body()
     assert key.domain == "region-a"
     assert (record.controller, record.first_sequence, record.last_sequence) == (region.name, 2, 2)
-    assert record.received_stamp <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
+    assert record.received_hlc <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
     assert root.clock.last <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
 
 
@@ -330,7 +330,7 @@ def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(region: M
     region.now_ms -= DAY_MS
     region.clock = HybridClock(region.replayed().clock)
     after = region.write_policy("region-a", "right")
-    assert hlc_to_ms(after.stamp) <= region.now_ms + MAX_AHEAD_MS
+    assert hlc_to_ms(after.hlc) <= region.now_ms + MAX_AHEAD_MS
 
 
 def test_temporarily_slow_clock_does_not_demote_earlier_writes(region: MemoryController) -> None:
@@ -343,7 +343,7 @@ def test_temporarily_slow_clock_does_not_demote_earlier_writes(region: MemoryCon
     region.now_ms = true_ms + 1_000
     region.write_policy("region-a", "right again", subject="policies/other")
     assert came_about(region, region.now_ms) == 0
-    assert region.state.effective_stamp(POLICY, honest) == honest.stamp
+    assert region.state.effective_hlc(POLICY, honest) == honest.hlc
 
 
 def test_downstream_controller_does_not_cap_future_timestamps(root: MemoryController, region: MemoryController) -> None:

@@ -131,7 +131,7 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
     observer.receive_from(tree.region)
     told = [
         event_pb2.Event(
-            stamp=number, subject="policies/p9", policy=policy_pb2.PolicySpec(version="evil")
+            hlc=number, subject="policies/p9", policy=policy_pb2.PolicySpec(version="evil")
         ).SerializeToString()
         for number in (1, 2)
     ]

@@ -329,7 +329,7 @@ def test_a_pruned_value_returns_when_its_successors_are_voided(
 
     assert view(region.state) == view(root.state)
     [value] = region.state.siblings(Key("region-a", "nodes/n1", ACTUAL_STATE))
-    assert (value.body(), value.stamp) == (valid.body(), valid.stamp)
+    assert (value.body(), value.hlc) == (valid.body(), valid.hlc)
     assert recover_pruned_values(region) == recover_pruned_values(root) == 0
 
 

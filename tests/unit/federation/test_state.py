@@ -294,14 +294,14 @@ def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: Mem
     zone.write_policy("edge-a1", "from the future")
     region.now_ms += 60_000
     region.write_policy("edge-a1", "in time")
-    by_stamp = sorted([region.state.winner(key), zone.state.winner(key)], key=lambda w: w.stamp)  # type: ignore[union-attr]
-    assert by_stamp[1] is zone.state.winner(key)
+    by_hlc = sorted([region.state.winner(key), zone.state.winner(key)], key=lambda w: w.hlc)  # type: ignore[union-attr]
+    assert by_hlc[1] is zone.state.winner(key)
     region.now_ms += 60_000
 
     region.receive_from(zone)
     zone.receive_from(region)
 
-    effective = [region.state.effective_stamp(key, w) for w in region.state.siblings(key)]
+    effective = [region.state.effective_hlc(key, w) for w in region.state.siblings(key)]
     assert max(effective) < ms_to_hlc(START_MS + 200_000)
     assert {w.dot for w in region.state.siblings(key)} == {w.dot for w in zone.state.siblings(key)}
     for write in region.state.siblings(key):

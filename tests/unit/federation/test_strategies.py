@@ -173,7 +173,7 @@ def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
 
 
 def test_record_without_a_strategy_still_reports_its_win_reason() -> None:
-    master = facts_pb2.RecordedValue(term=[1], effective_stamp=1)
-    in_place = facts_pb2.RecordedValue(term=[1], effective_stamp=2, unconfirmed=True)
+    master = facts_pb2.RecordedValue(term=[1], effective_hlc=1)
+    in_place = facts_pb2.RecordedValue(term=[1], effective_hlc=2, unconfirmed=True)
     assert get_recorded_win_reason([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
     assert not get_recorded_win_reason([master, facts_pb2.RecordedValue(controller="replaced")])

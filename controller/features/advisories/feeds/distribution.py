@@ -1,7 +1,7 @@
 """Distributes feeds to other replicas, and to children over sync links or in bundles.
 
-Peers announce a stamp, which is a hash of their feed states. When a stamp changes, the receiver requests packs with the
-advisories that it is missing. See docs/design/sync-protocol.md.
+Peers announce a digest, which is a hash of their feed states. When a digest changes, the receiver requests packs with
+the advisories that it is missing. See docs/design/sync-protocol.md.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from controller.features.advisories.feeds.ecosystem_tracker import EcosystemTrac
 from controller.features.advisories.feeds.fetching import FeedFetcher, FeedPeer, Request, find_packs
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.feeds.pack_service import FeedPackService
-from controller.features.advisories.feeds.states import compute_stamp
+from controller.features.advisories.feeds.states import compute_feed_digest
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.supply.sboms.index import LiveSboms
 from controller.replica import content_feed
@@ -37,7 +37,7 @@ from souverix.payloads.files import run_disk_io
 from souverix.trust.channels import ClientTls
 from souverix.v1.authority_pb2 import SYNC_MODE_MANUAL
 
-#: Interval between checks for changed stamps or newly needed ecosystems, in seconds. The checks are local.
+#: Interval between checks for changed digests or newly needed ecosystems, in seconds. The checks are local.
 INTERVAL_S = 0.5
 
 #: How long an export waits for updates from the parent, and an import waits for replication, in seconds. Both block a
@@ -56,7 +56,7 @@ class FeedDistributor:
         self._feeds = feeds
         self._pack_service = pack_service
         self._ecosystem_tracker = ecosystem_tracker
-        #: Changes the announced stamp on restart, so that children resend their requests, which are not persisted.
+        #: Changes the announced digest on restart, so that children resend their requests, which are not persisted.
         self._salt = os.urandom(8)
         self._parent_notice_count = 0
         self._parent_fetcher: FeedFetcher | None = None
@@ -94,7 +94,7 @@ class FeedDistributor:
             lagging_replicas = {
                 replica_id: announcement
                 for replica_id, announcement in exchange.replicas.items()
-                if announcement.stamp != exchange.own_stamp
+                if announcement.digest != exchange.own_digest
             }
             now_s = time.monotonic()
             if now_s > deadline_s or all(
@@ -167,10 +167,10 @@ class FeedDistributor:
     def _announce(self) -> None:
         """Recomputes the hash of the local feed states and announces it to peers."""
         exchange = self._exchange
-        exchange.own_stamp = compute_stamp(self._feeds.states.values())
+        exchange.own_digest = compute_feed_digest(self._feeds.states.values())
         # Announce even without a local feed, so that children report which feeds to fetch on their behalf.
-        if exchange.own_stamp or exchange.parent_stamp:
-            exchange.announce(hashlib.sha256(self._salt + exchange.own_stamp).digest()[:16])
+        if exchange.own_digest or exchange.parent_digest:
+            exchange.announce(hashlib.sha256(self._salt + exchange.own_digest).digest()[:16])
             exchange.in_use.set()
 
     async def _load_child_requests(self) -> None:
@@ -197,7 +197,7 @@ class FeedDistributor:
     async def _update_from_parent(self) -> None:
         """Fetches feed updates from the parent controller, if it has announced feeds and is connected."""
         request, exchange = await self._build_parent_request(), self._exchange
-        if self._parent_fetcher is None or not exchange.parent_stamp or not request.wanted.feeds:
+        if self._parent_fetcher is None or not exchange.parent_digest or not request.wanted.feeds:
             return
         session = self._host.links.parent
         if self._parent_notice_count != exchange.parent_notices:
@@ -205,7 +205,7 @@ class FeedDistributor:
             self._parent_fetcher.skip_backoff()
         elif session is None or not session.live.is_set():
             return  # With scheduled sync, do not connect outside the schedule.
-        await self._parent_fetcher.update(exchange.parent_stamp, request)
+        await self._parent_fetcher.update(exchange.parent_digest, request)
 
     async def _find_parent_packs(self, parent: ParentPayloadClient, request: Request) -> list[str]:
         """Requests the digests of the missing advisory packs from the parent controller."""
@@ -223,18 +223,18 @@ class FeedDistributor:
         exchange, fetchers = self._exchange, dict[tuple[str, str], FeedFetcher]()
         while True:
             cutoff_s = time.monotonic() - content_feed.FOLLOWER_TIMEOUT_S
-            changed_stamps = {
-                (f"replica {replica}", announcement.address): announcement.stamp
+            changed_digests = {
+                (f"replica {replica}", announcement.address): announcement.digest
                 for replica, announcement in exchange.replicas.items()
-                if announcement.stamp not in (b"", exchange.own_stamp) and announcement.received_s > cutoff_s
+                if announcement.digest not in (b"", exchange.own_digest) and announcement.received_s > cutoff_s
             }
-            for key in fetchers.keys() - changed_stamps.keys():
+            for key in fetchers.keys() - changed_digests.keys():
                 del fetchers[key]
                 self._feeds.set_problem(key[0], "")
-            for key, timestamp in changed_stamps.items():
+            for key, digest in changed_digests.items():
                 if key not in fetchers:
                     fetchers[key] = FeedFetcher(self._create_replica_peer(*key), self._feeds, self._host.payloads)
-                await fetchers[key].update(timestamp, self._build_request(ECOSYSTEMS))
+                await fetchers[key].update(digest, self._build_request(ECOSYSTEMS))
             await asyncio.sleep(INTERVAL_S)
 
     def _create_replica_peer(self, name: str, address: str) -> FeedPeer:

@@ -64,16 +64,16 @@ class FeedFetcher:
         """Allows the next attempt immediately."""
         self._next_attempt_s = 0.0
 
-    async def update(self, stamp: bytes, request: Request) -> None:
-        """Fetches missing packs if the peer's stamp or the request has changed. Records errors in `LiveFeeds`."""
+    async def update(self, feed_digest: bytes, request: Request) -> None:
+        """Fetches missing packs if the peer's digest or the request has changed. Records errors in `LiveFeeds`."""
         async with self._lock:
-            if (stamp, request) == self._last_completed or time.monotonic() < self._next_attempt_s:
+            if (feed_digest, request) == self._last_completed or time.monotonic() < self._next_attempt_s:
                 return
             try:
                 if not await self._resume_download():
                     for digest in await self._peer.find(request):
                         await self._fetch_pack(digest)
-                    self._last_completed, self._pending_digest = (stamp, request), ""
+                    self._last_completed, self._pending_digest = (feed_digest, request), ""
             except (PayloadError, OSError) as error:
                 self._backoff_s = min(2 * self._backoff_s or FIRST_RETRY_S, MAX_RETRY_S)
                 self._next_attempt_s = time.monotonic() + self._backoff_s

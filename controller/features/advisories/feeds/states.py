@@ -58,7 +58,7 @@ def merge_archive(state: FeedState, archive: WholeArchive) -> None:
     state.archive.releases[:], state.archive.peak_count = sorted(releases), peak_count
 
 
-def compute_stamp(states: Iterable[FeedState]) -> bytes:
+def compute_feed_digest(states: Iterable[FeedState]) -> bytes:
     """Returns a hash that changes whenever the feeds change, or empty bytes if there are no feeds."""
     parts = [(state.ecosystem, state.advisory_count, sorted(state.imports.items())) for state in states]
     return hashlib.sha256(json.dumps(sorted(parts)).encode()).digest()[:16] if parts else b""

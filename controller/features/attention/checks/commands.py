@@ -131,7 +131,7 @@ class CommandFailureTracker(Tracker):
             return
         node, delivery = source.removeprefix(f"{command}/"), write.body()
         if delivery.state in SEVERITIES:
-            ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.stamp)
+            ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.hlc)
             failures = self._failures.setdefault(command, _FailedDeliveries(ended_ms, ended_ms))
             failures.add(node, delivery.state)
             failures.first_ms = min(failures.first_ms, ended_ms)

@@ -82,7 +82,7 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
             f"{_format_writers(writes)} concurrently changed the {key.aspect} of {key.subject}; only one value "
             "is in effect"
         )
-    since_ms, subject = hlc_to_ms(recorded_conflict[1].stamp), f"conflicts/{conflict_id}"
+    since_ms, subject = hlc_to_ms(recorded_conflict[1].hlc), f"conflicts/{conflict_id}"
     nodes = int(key.subject.startswith("nodes/"))
     display_id = key.subject.rpartition("/")[2]
     condition = Condition(
@@ -142,7 +142,7 @@ def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckR
     The resulting item expires after a fixed time.
     """
     record: audit_pb2.AuditRecord = write.body()
-    since_ms = hlc_to_ms(write.stamp)
+    since_ms = hlc_to_ms(write.hlc)
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     controller = record.details["controller"]
     if record.action != SUPERSEDED_WRITE or not controller or context.now_ms >= end_ms:

@@ -180,7 +180,7 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
         domain,
         subject,
         Severity.HIGH,
-        hlc_to_ms(write.stamp),
+        hlc_to_ms(write.hlc),
         f"{record.controller} was revoked by {write.principal} ({write.body().reason}). The nodes in "
         f"{domain} are unknown until {remedy}",
         next_step,
@@ -343,7 +343,7 @@ class DroppedEventsTracker(Tracker):
 
 
 def _get_expiry_ms(report: Write) -> int:
-    return hlc_to_ms(report.stamp) + DROPPED_EVENTS_ITEM_TTL_MS
+    return hlc_to_ms(report.hlc) + DROPPED_EVENTS_ITEM_TTL_MS
 
 
 def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> bool:
@@ -381,7 +381,7 @@ def _build_drop_condition(context: CheckContext, domain: str, write: Write[facts
         domain,
         write.subject,
         severity,
-        hlc_to_ms(write.stamp),
+        hlc_to_ms(write.hlc),
         message + format_omissions(drop_record, write.origin.controller, is_named=is_named),
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )

@@ -79,7 +79,7 @@ def _check_void_copies(state: FederationState, domain: str, subject: str) -> Ite
             domain,
             subject,
             Severity.HIGH,
-            hlc_to_ms(min(copy.stamp for copy in copies)),
+            hlc_to_ms(min(copy.hlc for copy in copies)),
             f"a move copied these writes before a revocation voided them: {_describe(copies)}. The "
             "copies are still in effect; replace the values, or delete the resource",
             f"souverixctl get audit --resource {subject.partition('/')[2]}",
@@ -97,7 +97,7 @@ def _check_rejected_writes(context: CheckContext, domain: str, subject: str) -> 
     for key, write in find_rejected_writes(state, subject):
         arrival_ms = get_arrival_ms(state, key.domain, write)
         is_repeated = any(
-            hlc_to_ms(value.stamp) > arrival_ms for value in state.siblings(Key(domain, subject, key.aspect))
+            hlc_to_ms(value.hlc) > arrival_ms for value in state.siblings(Key(domain, subject, key.aspect))
         )
         moved_to = find_node_placement(state, subject, lived_in=key.domain)
         if arrival_ms > window_start_ms and not is_repeated and moved_to == placement:

@@ -124,7 +124,7 @@ def check_abandoned_sources(state: FederationState) -> Iterator[Condition]:
                     domain,
                     f"domains/{domain}",
                     Severity.HIGH,
-                    hlc_to_ms(reply.stamp),
+                    hlc_to_ms(reply.hlc),
                     f"the move was cancelled or lost, and {record.controller} has not returned. If the site "
                     f"already runs as the successor, rebuild its controller as {domain}",
                     f"souverixctl create token {record.parent} --child {domain} --replace --reason move-stalled",

@@ -59,8 +59,8 @@ def build_log_event(replica: Replica, caller: Caller, entry: LogEntry, write: Wr
     if singleton := SINGLETON_NAMES.get(write.aspect):
         event.resource += f"/{singleton}"
     event.type = write.aspect
-    set_time(event.write_time, min(hlc_to_ms(write.stamp), MAX_SECONDS * 1000))
-    event.hybrid_timestamp = write.stamp
+    set_time(event.write_time, min(hlc_to_ms(write.hlc), MAX_SECONDS * 1000))
+    event.hybrid_timestamp = write.hlc
     event.causal_context.extend(
         format_event_name(stream._replace(origin=dot.origin), dot.sequence)
         for dot in write.context[:MAX_CONTEXT_EVENTS]

@@ -259,7 +259,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, f
         lane=int(Lane.TELEMETRY),
         first_sequence=1,
         last_sequence=10_000,
-        received_stamp=1,
+        received_hlc=1,
     )
     assert await life.store.open(b"n" * 16, life.hash_before) is not None
     life.state.timestamp_caps.put("edge-a1", capped)

@@ -79,7 +79,7 @@ class BulkZone(SimulatedZone):
                 stream = get_own_stream(self.domain, origin, aspect)
                 run = runs.setdefault(stream, [])
                 event.MergeFrom(header)
-                event.stamp = self._clock.tick(now_ms)
+                event.hlc = self._clock.tick(now_ms)
                 if aspect == ACTUAL_STATE:
                     event.own_seen = self._report_sequences[index]
                     self._report_sequences[index] = self._state.received(stream) + len(run) + 1

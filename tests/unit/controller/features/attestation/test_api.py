@@ -283,7 +283,7 @@ async def test_quarantine_release_requires_a_new_verification(controller: Contro
     await refuses(
         grpc.StatusCode.FAILED_PRECONDITION, transition(controller, "RELEASE_FROM_QUARANTINE"), missing="attestation"
     )
-    await controller.clock.advance(seconds=0.002)  # the next millisecond, of which stamps are made
+    await controller.clock.advance(seconds=0.002)  # the next millisecond, of which timestamps are made
     await record(controller, 1)
     freed = await transition(controller, "RELEASE_FROM_QUARANTINE")
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE

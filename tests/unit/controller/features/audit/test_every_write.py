@@ -193,7 +193,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check("MergeConflict", "merge", "-> 7", name=conflict.name)
 
     stream, key = StreamId("z", Origin(zone.name, "1"), Lane.TELEMETRY), Ed25519Signer.generate()
-    events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
+    events = [event_pb2.Event(hlc=1, subject="nodes/n9", inventory={}).SerializeToString()]
     sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
     run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed)
     await top.submit(lambda proposal: proposal.receive(zone.name, run))

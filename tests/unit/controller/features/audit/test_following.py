@@ -81,7 +81,7 @@ async def test_slow_client_is_not_dropped(root: Controller, monkeypatch: pytest.
 async def test_entry_dated_after_the_year_9999_does_not_block_the_watch(root: Controller) -> None:
     signer = Ed25519Signer.generate()
     await root.declare("zone", "global", "zone-control", master="zone-control", signer=signer)
-    run = build_run(signer, stamp=2**64 - 1)
+    run = build_run(signer, hlc=2**64 - 1)
     await root.submit(lambda proposal: proposal.receive("zone-control", run))
     await audit(root, "next")
 

@@ -24,11 +24,11 @@ class Pair:
 
     async def disagree(self, key: Key = POLICY, upper: Any = None, lower: Any = None) -> conflict_pb2.Conflict:
         """Both write while cut off from each other, the zone last, then meet; the conflict, as the zone recorded it."""
-        stamp = ms_to_hlc(time.time_ns() // 1_000_000)
+        hlc = ms_to_hlc(time.time_ns() // 1_000_000)
         upper = upper or policy_pb2.PolicySpec(version="from-above")
         lower = lower or policy_pb2.PolicySpec(version="from-zone")
-        await self.top.write(key, upper, "user:up", stamp=stamp)
-        await self.zone.write(key, lower, "user:low", stamp=stamp + 1)
+        await self.top.write(key, upper, "user:up", hlc=hlc)
+        await self.zone.write(key, lower, "user:low", hlc=hlc + 1)
         await self.zone.receive_from(self.top)
         conflict_id = self.zone.state.conflicts.open_keys[key]
         await until(lambda: conflict_id in self.zone.state.conflicts.recorded, "the record")

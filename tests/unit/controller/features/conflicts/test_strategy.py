@@ -36,10 +36,10 @@ async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
 
 async def disagree(pair: Pair) -> conflict_pb2.Conflict:
     """The zone writes, then the root in its place. Returns the recorded conflict."""
-    top, zone, stamp = pair.top, pair.zone, ms_to_hlc(time.time_ns() // 1_000_000)
+    top, zone, hlc = pair.top, pair.zone, ms_to_hlc(time.time_ns() // 1_000_000)
     await top.receive_from(zone)
-    await zone.write(POLICY, policy_pb2.PolicySpec(version="zone"), stamp=stamp)
-    await top.write(POLICY, policy_pb2.PolicySpec(version="top"), stamp=stamp + 1, unconfirmed=True)
+    await zone.write(POLICY, policy_pb2.PolicySpec(version="zone"), hlc=hlc)
+    await top.write(POLICY, policy_pb2.PolicySpec(version="top"), hlc=hlc + 1, unconfirmed=True)
     await zone.receive_from(top)
     [audit] = await until(lambda: zone.audited("conflict.recorded"), "the record")
     conflict = await pair.get(zone, f"conflicts/{audit.details['conflict']}")

@@ -50,7 +50,7 @@ def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
     state = controller.replica.state
     keys = (Key(ROOT, subject, COMMAND) for subject in state.iter_subjects(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]
-    return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
+    return [write.body() for write in sorted(found, key=lambda write: write.hlc)]
 
 
 async def answer(controller: Controller, number: int, state: str, **output: str) -> None:

@@ -173,9 +173,9 @@ async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(
 @pytest.mark.parametrize(
     ("winner", "loser", "reason"),
     [
-        ({"stamp": 1, "last_write_wins": False}, {"stamp": 2, "unconfirmed": True}, "master-wins"),
-        ({"stamp": 2}, {"stamp": 1}, "written later"),
-        ({"stamp": 2}, {"stamp": 2}, "the timestamps are equal"),
+        ({"hlc": 1, "last_write_wins": False}, {"hlc": 2, "unconfirmed": True}, "master-wins"),
+        ({"hlc": 2}, {"hlc": 1}, "written later"),
+        ({"hlc": 2}, {"hlc": 2}, "the timestamps are equal"),
     ],
 )
 async def test_losing_value_reports_the_deciding_reason(

@@ -63,7 +63,7 @@ def test_every_public_value_names_an_event_type_and_withholds_existing_fields() 
 async def test_only_declared_types_have_a_value(root: Controller) -> None:
     stream = next(iter(root.state.streams))
     for aspect in DECLARED:
-        stored = event_pb2.Event(subject="nodes/n1", stamp=2**64 - 1)
+        stored = event_pb2.Event(subject="nodes/n1", hlc=2**64 - 1)
         getattr(stored, aspect).SetInParent()
         entry = scan.LogEntry(0, 0, stream._replace(lane=aspect.lane), 1, stored.SerializeToString(), is_truncated=True)
         event = build_log_event(root.replica, as_caller(), entry, decode_entry(root.state, entry))

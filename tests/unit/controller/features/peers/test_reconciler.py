@@ -44,8 +44,8 @@ async def take_over(top: Controller) -> None:
 
 async def write_policy(at: Controller, version: str, later_ms: int = 0) -> None:
     """Writes the policy; `later_ms` from now by the writer's clock."""
-    stamp = ms_to_hlc(time.time_ns() // 1_000_000 + later_ms) if later_ms else None
-    await at.write(POLICY, policy_pb2.PolicySpec(version=version), stamp=stamp)
+    hlc = ms_to_hlc(time.time_ns() // 1_000_000 + later_ms) if later_ms else None
+    await at.write(POLICY, policy_pb2.PolicySpec(version=version), hlc=hlc)
 
 
 async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_successor(

@@ -135,7 +135,7 @@ def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
     """The first event of the zone's state lane, under a key of choice."""
     stream = StreamId(ZONE, Origin(ZONE_CONTROL, "1"), Lane.STATE)
     event = event_pb2.Event(
-        stamp=1, subject="nodes/n1", node_spec=node_pb2.NodeSpec(display_name="held")
+        hlc=1, subject="nodes/n1", node_spec=node_pb2.NodeSpec(display_name="held")
     ).SerializeToString()
     return event_pb2.Run(
         stream=stream_to_message(stream),

@@ -46,7 +46,7 @@ def deliveries(controller: Controller) -> list[tuple[str, str]]:
     for subject in state.iter_subjects(ROOT, "commands"):
         write = state.winner(Key(ROOT, subject, COMMAND))
         if write is not None:
-            found += [(write.stamp, write.body().command_id, node) for node in write.body().nodes]
+            found += [(write.hlc, write.body().command_id, node) for node in write.body().nodes]
     return [(command, node) for _, command, node in sorted(found)]
 
 

@@ -178,7 +178,7 @@ def test_the_published_report_is_equivalent_to_the_latest_and_at_most_an_hour_be
         assert latest is not None
         assert latest.body() == reports[-1]
         assert judge(published.body()) == judge(reports[-1])
-        assert hlc_to_ms(published.stamp) == published.body().report_time.ToMilliseconds()
+        assert hlc_to_ms(published.hlc) == published.body().report_time.ToMilliseconds()
         for withheld in reports[reports.index(published.body()) + 1 :]:
             assert zone.controller.now_ms - withheld.report_time.ToMilliseconds() <= HOUR_MS
     zone.advance(HOUR_MS)

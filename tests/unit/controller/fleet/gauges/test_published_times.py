@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from souverix.internal.v1.facts_pb2 import Existence
+
 from controller.fleet.gauges.outbox import publish_reports
 from controller.fleet.twin.progress import find_last_write_ms
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LOCAL_REPORT
 from federation.events.clock import hlc_to_ms
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import Existence
 from souverix.v1.node_pb2 import ActualState
 from tests.unit.federation.sealed_tree import ZONE, Tree
 from tests.unit.federation.session_wire import connected
@@ -31,4 +32,4 @@ def test_a_backlog_that_ends_with_old_gauges_dates_from_its_newest_event() -> No
     connected(zone, region)
 
     assert ACTUAL_STATE.read(region.state, ZONE, "nodes/n2") is not None
-    assert find_last_write_ms(region.state, zone.name, region.now_ms) == hlc_to_ms(newest.stamp)
+    assert find_last_write_ms(region.state, zone.name, region.now_ms) == hlc_to_ms(newest.hlc)

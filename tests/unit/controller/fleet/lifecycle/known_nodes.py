@@ -18,15 +18,15 @@ def known(
     stage: LifecycleStage,
     mode: Any = Mode.LIVE,
     health: Any = OK,
-    stamps: tuple[int, int, int] = (1, 2, 3),
+    hlcs: tuple[int, int, int] = (1, 2, 3),
     **recorded: Any,
 ) -> LifecycleEvidence:
-    """Records by stage, mode and health; `stamps` are those of stage, link and report."""
+    """Records by stage, mode and health; `hlcs` are those of stage, link and report."""
     link = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
-    report, report_stamp = node_pb2.ActualState(), 0
+    report, report_hlc = node_pb2.ActualState(), 0
     if health is not None:
         runtime = node_pb2.RuntimeState(health=health, health_reason="disk full")
         report = node_pb2.ActualState(components=running_app("1.2.3"), runtime=runtime)
-        report_stamp = stamps[2]
+        report_hlc = hlcs[2]
     state = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **recorded)
-    return LifecycleEvidence(state, stamps[0], 1, link, stamps[1], report, report_stamp)
+    return LifecycleEvidence(state, hlcs[0], 1, link, hlcs[1], report, report_hlc)

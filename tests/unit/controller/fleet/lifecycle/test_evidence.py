@@ -78,15 +78,15 @@ def test_reasons_describe_the_evidence() -> None:
 
 
 def test_evidence_older_than_the_stage_is_ignored() -> None:
-    assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 2, 3))) == []
-    assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 6, 3))) == [T.ENROLL]
-    assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED, stamps=(5, 2, 3))) is None
-    assert lean(known(LifecycleStage.DEGRADED, stamps=(5, 2, 3), **BY_HEALTH)) is None
+    assert at_once(known(LifecycleStage.PROVISIONING, hlcs=(5, 2, 3))) == []
+    assert at_once(known(LifecycleStage.PROVISIONING, hlcs=(5, 6, 3))) == [T.ENROLL]
+    assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED, hlcs=(5, 2, 3))) is None
+    assert lean(known(LifecycleStage.DEGRADED, hlcs=(5, 2, 3), **BY_HEALTH)) is None
 
 
 def test_manually_enrolled_node_is_activated_by_any_report_since_provisioning() -> None:
-    assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 3))) == [T.ACTIVATE]
-    assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 1))) == []
+    assert at_once(known(LifecycleStage.ENROLLED, hlcs=(5, 2, 3))) == [T.ACTIVATE]
+    assert at_once(known(LifecycleStage.ENROLLED, hlcs=(5, 2, 1))) == []
 
 
 @pytest.mark.parametrize(

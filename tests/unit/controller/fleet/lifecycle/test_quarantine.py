@@ -53,8 +53,8 @@ def test_resolved_violation_causes_no_quarantine() -> None:
 
 
 def test_a_report_from_before_an_operators_decision_does_not_undo_it() -> None:
-    stamps = (9, 2, 3)
-    released = known(LifecycleStage.ACTIVE, health=FAILED, stamps=stamps, decided_by="user:alice")
+    hlcs = (9, 2, 3)
+    released = known(LifecycleStage.ACTIVE, health=FAILED, hlcs=hlcs, decided_by="user:alice")
     assert quarantine_for_breach(released, RULES, Breach.HEALTH_FAILED, 0) is None
-    degraded = known(LifecycleStage.DEGRADED, health=FAILED, stamps=stamps, decided_by="controller:c")
+    degraded = known(LifecycleStage.DEGRADED, health=FAILED, hlcs=hlcs, decided_by="controller:c")
     assert quarantine_for_breach(degraded, RULES, Breach.HEALTH_FAILED, 0) is not None

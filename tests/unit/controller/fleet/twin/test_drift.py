@@ -273,7 +273,7 @@ def test_drift_age_is_the_report_age(tree: MemoryController) -> None:
     report(tree)
     write = tree.state.winner(Key(ZONE, NODE, ACTUAL_STATE))
     assert write is not None
-    assert drift(tree).report_ms == hlc_to_ms(write.stamp)
+    assert drift(tree).report_ms == hlc_to_ms(write.hlc)
     assert not shown(tree, later_ms=-3_600_000).stale_by.ToMilliseconds()
 
 

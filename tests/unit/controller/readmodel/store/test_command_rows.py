@@ -72,7 +72,7 @@ async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
                 assert table.peek(ROOT, subject) == replayed.table.peek(ROOT, subject)
             assert sorted(table.commands.iter_subjects(ROOT)) == sorted(written)
             issued = sorted(
-                (-record.stamp, record.body().command_id)
+                (-record.hlc, record.body().command_id)
                 for subject in COMMANDS
                 for record in replayed.table.peek(ROOT, subject).get(COMMAND, ())
             )
@@ -256,7 +256,7 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
     commands, in_scope = state.table.commands, scope.__contains__
     for node in "xy":
         records = sorted(
-            (-record.stamp, command_id)
+            (-record.hlc, command_id)
             for domain, command_id in product(scope, "ab")
             for record in state.table.peek(domain, f"commands/{command_id}").get(COMMAND, ())
             if node in record.body().nodes

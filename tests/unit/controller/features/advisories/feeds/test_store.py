@@ -21,7 +21,7 @@ from controller.features.advisories.feeds import archives, store
 from controller.features.advisories.feeds.archives import InvalidFeedFile, read_records
 from controller.features.advisories.feeds.importing import import_into
 from controller.features.advisories.feeds.packs import PackMergeResult, merge_pack, write_pack
-from controller.features.advisories.feeds.states import compute_stamp
+from controller.features.advisories.feeds.states import compute_feed_digest
 from tests.advisories import record
 from tests.feeds import archive_of, tar_xz_of
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
@@ -223,7 +223,7 @@ def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store],
         chance.choice(stores).take(chance.choice(packs[-4:]))
     for sender, other in permutations(stores, 2):
         other.take(sender.pack_for(other))
-    first, second, third = ((each.get(newest), compute_stamp(each.states().values())) for each in stores)
+    first, second, third = ((each.get(newest), compute_feed_digest(each.states().values())) for each in stores)
     assert first == second == third
     assert {each.id: time.gmtime(each.modified_ms / 1000).tm_mday for each in first[0]} == newest
 
