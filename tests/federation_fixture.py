@@ -33,7 +33,7 @@ from federation.writes.stream_revocation import (
     require_downstream_domain,
     streams_in_subtree,
 )
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2, signing_key_pb2
 
@@ -60,9 +60,9 @@ def read_on(search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Co
 
 def genesis_of(
     root_signer: Ed25519Signer, controller: str, signer: Ed25519Signer, domain: str = ROOT
-) -> facts_pb2.Genesis:
+) -> records_pb2.Genesis:
     """Returns the signed bootstrap record of a federation."""
-    genesis = facts_pb2.Genesis(
+    genesis = records_pb2.Genesis(
         domain=domain,
         authority=authority_pb2.AuthorityRecord(
             domain=domain,
@@ -73,7 +73,7 @@ def genesis_of(
             controller=controller,
             autonomy=full_autonomy(),
         ),
-        key=facts_pb2.KeyGrant(
+        key=records_pb2.KeyGrant(
             controller=controller, domain=domain, key_id=signer.key_id, public_key=signer.public_key
         ),
     )
@@ -81,7 +81,7 @@ def genesis_of(
     return genesis
 
 
-def sign_planned_genesis(root_signer: Ed25519Signer, state: FederationState, public_key: bytes) -> facts_pb2.Genesis:
+def sign_planned_genesis(root_signer: Ed25519Signer, state: FederationState, public_key: bytes) -> records_pb2.Genesis:
     """Returns the genesis that grants the root controller's next key."""
     previous = [write.body() for write in state.siblings(get_genesis_key(ROOT))]
     return create_later_genesis(root_signer, public_key, previous, START_MS, revokes_former_keys=False)
@@ -227,7 +227,7 @@ class MemoryController:
         while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id, may_lack_events=False):
             self.submit(partial(write_key_retirement, old_key_id=key_id))
 
-    def expel(self, controller: str, positions: Mapping[StreamId, Position] | None = None) -> facts_pb2.StreamSealed:
+    def expel(self, controller: str, positions: Mapping[StreamId, Position] | None = None) -> records_pb2.StreamSealed:
         """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
         state = self.state
         domain = require_downstream_domain(state, self.identity.domain, controller)

@@ -12,7 +12,7 @@ from controller.config.moves import PastMove
 from controller.fleet.trust import DomainTrust, WithdrawnCa, read_domain_trust
 from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.certificates import certificate_identity, compute_certificate_key_hash, find_issuer
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.moves import MAX_NOTICES

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from controller.fleet.configuration_drift import Leaf, are_values_equal, leaf_to_value, value_to_leaf
 from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite, NotFound, WrongState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2
 
 #: Segments of the field paths in waivers, as in "components.sip.configuration.stir.mode" or "measured.sip.peers".
@@ -34,7 +34,7 @@ _DAY_MS = 24 * 3600 * 1000
 class Waivers:
     """A node's active waivers at a given time."""
 
-    def __init__(self, drift_waivers: facts_pb2.DriftWaivers | None, now_ms: int) -> None:
+    def __init__(self, drift_waivers: records_pb2.DriftWaivers | None, now_ms: int) -> None:
         self._active = [
             waiver
             for waiver in (drift_waivers.waivers if drift_waivers is not None else ())
@@ -94,11 +94,11 @@ def check_waiver(field: str, reason: str, expire_ms: int | None, now_ms: int) ->
 
 
 def with_waiver(
-    drift_waivers: facts_pb2.DriftWaivers | None,
+    drift_waivers: records_pb2.DriftWaivers | None,
     waiver: drift_pb2.DriftWaiver,
     actual_values: Mapping[str, Leaf],
     now_ms: int,
-) -> facts_pb2.DriftWaivers:
+) -> records_pb2.DriftWaivers:
     """Returns a node's waivers with `waiver` added and expired waivers removed.
 
     Args:
@@ -134,17 +134,17 @@ def with_waiver(
         value = leaf_to_value(actual_values[waiver.field])
         if value is not None:
             new_waiver.accepted_value.CopyFrom(value)
-    return facts_pb2.DriftWaivers(waivers=[*other_waivers, new_waiver])
+    return records_pb2.DriftWaivers(waivers=[*other_waivers, new_waiver])
 
 
-def without_waiver(drift_waivers: facts_pb2.DriftWaivers | None, field: str, now_ms: int) -> facts_pb2.DriftWaivers:
+def without_waiver(drift_waivers: records_pb2.DriftWaivers | None, field: str, now_ms: int) -> records_pb2.DriftWaivers:
     """Returns a node's active waivers without the waiver for `field`. Raises `NotFound` if there is no such waiver."""
     active_waivers = Waivers(drift_waivers, now_ms).active()
     remaining_waivers = [waiver for waiver in active_waivers if waiver.field != field]
     if len(remaining_waivers) == len(active_waivers):
         waived_fields = ", ".join(waiver.field for waiver in active_waivers) or "none"
         raise NotFound(f"no waiver found for {field[:80]!r} (waived fields: {waived_fields})", field="field")
-    return facts_pb2.DriftWaivers(waivers=remaining_waivers)
+    return records_pb2.DriftWaivers(waivers=remaining_waivers)
 
 
 def covers(scope: str, field: str) -> bool:

@@ -20,7 +20,7 @@ from federation.events.incarnations import is_restored
 from federation.state.dropped_events import MAX_NAME_LENGTH, MAX_TRACKED_EVENTS
 from federation.state.restores import is_valid_restore_record
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: A rollback is a repeat if it happens within this time of the previous rollback.
 REPEAT_WINDOW_MS = 3_600_000
@@ -39,12 +39,12 @@ RECENT_RESTORE_MS = 30 * 86_400_000
 _LAST_SECOND = 253_402_300_799
 
 
-def rollback_record_key(domain: str, controller: str) -> Key[facts_pb2.LogRolledBack]:
+def rollback_record_key(domain: str, controller: str) -> Key[records_pb2.LogRolledBack]:
     """Returns the state key of a controller's rollback record."""
     return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
 
 
-def get_latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolledBack | None:
+def get_latest_record(state_view: StateView, domain: str) -> records_pb2.LogRolledBack | None:
     """Returns the latest restore record of a domain's controller, or None.
 
     A record recovered from a peer is concurrent with the current record. The higher incarnation wins, because a
@@ -67,7 +67,7 @@ def has_recent_restore(state_view: StateView, domain: str, now_ms: int) -> bool:
     return not restore.HasField("end_time") or now_ms < restore.end_time.ToMilliseconds() + RECENT_RESTORE_MS
 
 
-def _iter_records(state_view: StateView, domain: str, controller: str) -> Iterator[facts_pb2.LogRolledBack]:
+def _iter_records(state_view: StateView, domain: str, controller: str) -> Iterator[records_pb2.LogRolledBack]:
     """Yields a controller's restore records, without the claims that could affect its replacement.
 
     A record for a later incarnation would keep that incarnation out of recovery mode.
@@ -119,7 +119,9 @@ def _last_restore(state: FederationState, identity: Identity) -> str:
     return max(filter(is_restored, invalidated_incarnations), default="")
 
 
-def build_rollback_record(state_view: StateView, domain: str, incarnation: str, now_ms: int) -> facts_pb2.LogRolledBack:
+def build_rollback_record(
+    state_view: StateView, domain: str, incarnation: str, now_ms: int
+) -> records_pb2.LogRolledBack:
     """Builds the rollback record for a controller that is starting a new incarnation.
 
     Args:
@@ -128,7 +130,7 @@ def build_rollback_record(state_view: StateView, domain: str, incarnation: str, 
         incarnation: The new incarnation.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    record = facts_pb2.LogRolledBack(incarnation=incarnation)
+    record = records_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
     record.start_time.CopyFrom(record.time)
     if (previous_record := get_latest_record(state_view, domain)) is not None:
@@ -140,7 +142,7 @@ def build_rollback_record(state_view: StateView, domain: str, incarnation: str, 
     return record
 
 
-def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
+def pause_s(state: FederationState, key: Key[records_pb2.LogRolledBack]) -> float:
     """Returns how many seconds to wait before starting the next incarnation.
 
     The backoff slows two clones that keep rolling each other back to one rollback per minute.
@@ -150,7 +152,7 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
     return min(MAX_PAUSE_S, 2.0 ** min(excess_repeats, MAX_PAUSE_S)) if excess_repeats > 0 else 0.0
 
 
-def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
+def format_dropped_event(event: records_pb2.DroppedEvent) -> str:
     """Describes a dropped event so that an operator can redo the change."""
     write_time = Timestamp(seconds=min(hlc_to_ms(event.hlc) // 1000, _LAST_SECOND))
     request = f", request {event.request_id}" if event.request_id else ""
@@ -161,12 +163,12 @@ def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     )
 
 
-def may_name_events(state_view: StateView, domain: str, drop_record: facts_pb2.DroppedEvents) -> bool:
+def may_name_events(state_view: StateView, domain: str, drop_record: records_pb2.DroppedEvents) -> bool:
     """Returns whether a report in `domain` may name its events. The domain's users may not read an ancestor's."""
     return drop_record.domain not in (get_authority_table(state_view).get_path(domain) or ())[:-1]
 
 
-def format_omissions(drop_record: facts_pb2.DroppedEvents, reporter: str, *, is_named: bool) -> str:
+def format_omissions(drop_record: records_pb2.DroppedEvents, reporter: str, *, is_named: bool) -> str:
     """Returns sentences to append to a report, which say where to find the writes that it omits, if there are any."""
     command = f"`souverixctl get event-log --domain {shlex.quote(drop_record.domain)} --limit 0`"
     text = ""
@@ -181,6 +183,6 @@ def format_omissions(drop_record: facts_pb2.DroppedEvents, reporter: str, *, is_
     return text
 
 
-def format_dropped_count(drop_record: facts_pb2.DroppedEvents) -> str:
+def format_dropped_count(drop_record: records_pb2.DroppedEvents) -> str:
     """Formats the number of dropped events for display."""
     return f"{drop_record.count} or more" if drop_record.count >= MAX_TRACKED_EVENTS else str(drop_record.count)

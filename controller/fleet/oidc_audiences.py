@@ -12,7 +12,7 @@ from collections import defaultdict
 from federation.events.aspects import OIDC_AUDIENCE
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import OidcAudience
+from souverix.internal.v1.records_pb2 import OidcAudience
 
 _COLLECTION = "audiences"
 

@@ -50,7 +50,7 @@ from federation.writes import deferred_revocations
 from federation.writes.domains import WriteEvent
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut
-from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogRolledBack, StreamSealed
+from souverix.internal.v1.records_pb2 import CatchUpTarget, LogRolledBack, StreamSealed
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
 

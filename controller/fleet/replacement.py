@@ -13,7 +13,7 @@ from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.v1 import rotation_pb2
 

@@ -11,8 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cache, partial
 
-from souverix.internal.v1.facts_pb2 import CommandFact, SecretsAdded
-
 from controller.fleet.declared_secrets import iter_spec_secrets, iter_subject_secrets, list_secret_holders
 from controller.fleet.secret_keys import compute_revocation_digest, find_unexposed_key_names
 from controller.fleet.state_view import get_resource_name
@@ -35,6 +33,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
+from souverix.internal.v1.records_pb2 import CommandRecord, SecretsAdded
 from souverix.trust.secret_values import PREFIX, compute_secret_id, parse_key_domain, parse_key_name
 from souverix.v1.job_pb2 import JobSpec
 from souverix.v1.node_pb2 import DesiredState
@@ -62,7 +61,7 @@ SCANNED_ASPECTS: tuple[Aspect, ...] = (
 _Value = tuple[str, str, str]
 
 #: A record that can contain secrets.
-_Holder = PolicySpec | DesiredState | JobSpec | CommandFact
+_Holder = PolicySpec | DesiredState | JobSpec | CommandRecord
 
 
 def build_secrets_record(key: Key, old: _Holder | None, new: _Holder | None) -> tuple[str, SecretsAdded] | None:
@@ -81,7 +80,7 @@ def _find_values(body: _Holder | None) -> set[_Value]:
     """Returns the domain secrets in a policy, job, command or node override."""
     if body is None or PREFIX.encode() not in body.SerializeToString():
         return set()
-    spec = body.action.apply_config if isinstance(body, JobSpec | CommandFact) else body
+    spec = body.action.apply_config if isinstance(body, JobSpec | CommandRecord) else body
     return {
         (field, compute_secret_id(ciphertext), key_name)
         for field, ciphertext in iter_spec_secrets(spec)

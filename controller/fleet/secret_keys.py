@@ -11,7 +11,7 @@ from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import WrappedSecretKey
+from souverix.internal.v1.records_pb2 import WrappedSecretKey
 from souverix.v1.secret_pb2 import SecretKey
 
 

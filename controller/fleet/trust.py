@@ -21,7 +21,7 @@ from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
 from souverix.formatting import enum_field_name
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.certificates import (
     certificate_identity,
     compute_certificate_key_hash,
@@ -79,7 +79,7 @@ class WithdrawnCa(NamedTuple):
 class DomainTrust:
     """A domain's parsed CA record. `fact` is shared through a cache and must not be modified."""
 
-    fact: facts_pb2.CertificateAuthority
+    fact: records_pb2.CertificateAuthority
     #: The CA certificates, with the issuing CA first. A compromised CA stays listed until its rotation finishes.
     certificates: tuple[x509.Certificate, ...]
     #: The root certificates. Only set in the root domain, starting with the first root rotation.
@@ -88,7 +88,7 @@ class DomainTrust:
     withdrawn: dict[bytes, WithdrawnCa]
 
     @classmethod
-    def parse(cls, fact: facts_pb2.CertificateAuthority) -> DomainTrust:
+    def parse(cls, fact: records_pb2.CertificateAuthority) -> DomainTrust:
         """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
             compute_certificate_key_hash(certificate): WithdrawnCa(
@@ -146,7 +146,7 @@ class DomainTrust:
         return key_hash in map(compute_certificate_key_hash, self.certificates)
 
 
-def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
+def trust_key(domain: str) -> Key[records_pb2.CertificateAuthority]:
     """Returns the state key of a domain's CA record."""
     return Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)
 
@@ -163,7 +163,7 @@ def read_domain_trust(state_view: StateView, domain: str) -> DomainTrust | None:
 
 
 def _is_later_replacement(
-    write: Write[facts_pb2.CertificateAuthority], other: Write[facts_pb2.CertificateAuthority]
+    write: Write[records_pb2.CertificateAuthority], other: Write[records_pb2.CertificateAuthority]
 ) -> bool:
     """Returns whether `write` includes a controller replacement that its writer made after losing `other` in a restore.
 
@@ -178,7 +178,7 @@ def _is_later_replacement(
     )
 
 
-def _get_replacement_order(write: Write[facts_pb2.CertificateAuthority]) -> tuple[str, int, Dot]:
+def _get_replacement_order(write: Write[records_pb2.CertificateAuthority]) -> tuple[str, int, Dot]:
     return write.body().replacement_incarnation, write.hlc, write.dot
 
 
@@ -226,7 +226,7 @@ def was_compromised_at(state_view: StateView, domain: str, at_ms: int) -> bool:
 
 
 def withdraw_compromised(
-    record: facts_pb2.CertificateAuthority,
+    record: records_pb2.CertificateAuthority,
     trust: DomainTrust,
     certificates: Sequence[x509.Certificate],
     compromised_ms: int,
@@ -242,7 +242,7 @@ def withdraw_compromised(
     del record.withdrawn[:-MAX_WITHDRAWN]
 
 
-def build_revoked_record(trust: DomainTrust, compromised_ms: int, now_ms: int) -> facts_pb2.CertificateAuthority:
+def build_revoked_record(trust: DomainTrust, compromised_ms: int, now_ms: int) -> records_pb2.CertificateAuthority:
     """Builds the CA record of a revoked controller's domain, in which all CAs are compromised since `compromised_ms`.
 
     A rotation in progress ends, because its next key is on the revoked host too, and must not be signed.
@@ -257,7 +257,7 @@ def build_revoked_record(trust: DomainTrust, compromised_ms: int, now_ms: int) -
 
 
 def audit_record(
-    fact: facts_pb2.CertificateAuthority, principal: str, source: str, left_behind: str = ""
+    fact: records_pb2.CertificateAuthority, principal: str, source: str, left_behind: str = ""
 ) -> audit_pb2.AuditRecord:
     """Builds the audit entry for publishing a CA record. `left_behind` lists the members that missed the rotation."""
     details = {

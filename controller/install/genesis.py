@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 import click
-from souverix.internal.v1.facts_pb2 import Genesis
 
 from controller.pki.signing import Ed25519Signer, check_public_key
 from controller.replica.genesis import create_genesis, create_later_genesis
@@ -20,6 +19,7 @@ from souverix.formats.bundle.root_chain import (
     read_chain,
     read_genesis,
 )
+from souverix.internal.v1.records_pb2 import Genesis
 from souverix.pkcs11.keys import as_signing_key, open_key, read_key_argument
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri

@@ -15,7 +15,6 @@ from typing import BinaryIO
 
 import click
 from cryptography import x509
-from souverix.internal.v1.facts_pb2 import Genesis, RootReplacement
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.backup.restoring import RestoreRejected
@@ -33,6 +32,7 @@ from federation.events.incarnations import get_preceding_incarnation
 from federation.rules.root_key_rotation import InvalidRootChain, RootChain
 from souverix.diagnosis.service import Service
 from souverix.formats.bundle.root_chain import MAX_GENESIS_BYTES, InvalidRootFile, read_chain, read_genesis
+from souverix.internal.v1.records_pb2 import Genesis, RootReplacement
 from souverix.pkcs11.keys import ensure_ca_key, read_ca_key
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import KeyUri, is_uri

@@ -22,7 +22,7 @@ from controller.replica.writes import WriteContext
 from federation.events.aspects import AGENT_KEY, ATTESTATION_BASELINE, TPM_BINDING, TRUST_CHAIN
 from federation.events.chain import compute_key_id
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import Identity
 from souverix.v1 import attestation_pb2, audit_pb2, reconnect_pb2, supply_chain_pb2
@@ -176,9 +176,9 @@ def draft_trust_chain(
     """
     if is_trust_chain_recorded(proposal, domain, node, certificate_owner, installed_trust):
         return
-    previous = TRUST_CHAIN.read(proposal, domain, f"nodes/{node}") or facts_pb2.TrustChain()
+    previous = TRUST_CHAIN.read(proposal, domain, f"nodes/{node}") or records_pb2.TrustChain()
     is_same_leaf = previous.fingerprint == certificate_owner.fingerprint
-    chain = facts_pb2.TrustChain(
+    chain = records_pb2.TrustChain(
         certificates=[_certificate_to_message(certificate) for certificate in certificates],
         validate_time=previous.validate_time if is_same_leaf else timestamp(proposal.wall_ms),
         fingerprint=certificate_owner.fingerprint,

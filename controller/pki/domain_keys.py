@@ -28,7 +28,7 @@ from controller.fleet.secret_keys import (
 )
 from controller.pki.key_store import KeyStore
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import WrappedSecretKey
+from souverix.internal.v1.records_pb2 import WrappedSecretKey
 from souverix.trust.secret_values import encryption_key_id, hpke_suite, parse_key_domain
 from souverix.v1.secret_pb2 import SecretKey
 

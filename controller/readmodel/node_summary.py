@@ -90,7 +90,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
 from federation.state.scan import StateScan
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
@@ -554,7 +554,7 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
     return fields
 
 
-def _hash_lineage(lineage: facts_pb2.NodeSbom) -> int:
+def _hash_lineage(lineage: records_pb2.NodeSbom) -> int:
     newest_entries = {
         entry.component: (entry.digest, entry.artifact) for entry in reversed([*lineage.versions, *lineage.releases])
     }

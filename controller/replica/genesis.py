@@ -9,16 +9,16 @@ from federation.events.chain import compute_key_id
 from federation.events.incarnations import FIRST_INCARNATION, choose_generation
 from federation.rules.root_key_rotation import RootSigner, genesis_message, list_genesis_hashes
 from federation.writes.domains import FIRST_TERM
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, signing_key_pb2
 
 
-def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str) -> facts_pb2.Genesis:
+def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str) -> records_pb2.Genesis:
     """Creates the federation's first record, signed with the root key.
 
     The record assigns the root `domain` to `controller`, and authorizes `key` as the controller's signing key.
     """
-    genesis = facts_pb2.Genesis(
+    genesis = records_pb2.Genesis(
         domain=domain,
         authority=authority_pb2.AuthorityRecord(
             domain=domain,
@@ -32,7 +32,7 @@ def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, dom
             ),
             reason="genesis",
         ),
-        key=facts_pb2.KeyGrant(controller=controller, domain=domain, key_id=key.key_id, public_key=key.public_key),
+        key=records_pb2.KeyGrant(controller=controller, domain=domain, key_id=key.key_id, public_key=key.public_key),
     )
     genesis.signature = root.sign(genesis_message(genesis))
     return genesis
@@ -41,12 +41,12 @@ def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, dom
 def create_later_genesis(
     root: RootSigner,
     public_key: bytes,
-    previous: Sequence[facts_pb2.Genesis],
+    previous: Sequence[records_pb2.Genesis],
     wall_ms: int,
     rotations: Sequence[signing_key_pb2.RootKeyRotation] = (),
     *,
     revokes_former_keys: bool,
-) -> facts_pb2.Genesis:
+) -> records_pb2.Genesis:
     """Grants a new signing key to the root controller. Only a replacement starts a new key generation.
 
     Args:
@@ -59,10 +59,10 @@ def create_later_genesis(
     """
     latest = max(previous, key=lambda each: (each.key.first_incarnation, len(each.previous_hashes)))
     last_generation = latest.key.first_incarnation or FIRST_INCARNATION
-    genesis = facts_pb2.Genesis(
+    genesis = records_pb2.Genesis(
         domain=latest.domain,
         authority=latest.authority,
-        key=facts_pb2.KeyGrant(
+        key=records_pb2.KeyGrant(
             controller=latest.key.controller,
             domain=latest.domain,
             key_id=compute_key_id(public_key),

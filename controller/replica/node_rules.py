@@ -26,7 +26,7 @@ from federation.events.identifiers import Key
 from federation.rules.authority import AutonomyPermission
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, lifecycle_pb2, node_pb2
 
 #: Epoch of a node's first placement.
@@ -236,8 +236,8 @@ def draft_node(
         )
     now = timestamp(proposal.wall_ms)
     with reassign_on_change(proposal, domain, subject, context.principal, context.unconfirmed):
-        context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
-        context.write(domain, subject, PLACEMENT, facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now))
+        context.write(domain, subject, EXISTENCE, records_pb2.Existence(exists=True, time=now))
+        context.write(domain, subject, PLACEMENT, records_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now))
         context.write(domain, subject, NODE_SPEC, spec)
         if desired_state is not None:
             context.write(domain, subject, DESIRED_STATE, desired_state)

@@ -14,8 +14,6 @@ import shlex
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 
-from souverix.internal.v1.facts_pb2 import LogRolledBack
-
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS
 from controller.fleet.audit.entries import FORWARDED
@@ -31,6 +29,7 @@ from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from souverix.formatting import format_count
 from souverix.internal.v1 import event_pb2
+from souverix.internal.v1.records_pb2 import LogRolledBack
 from souverix.v1 import audit_pb2, backup_pb2
 
 #: How long after the arrival of a revocation a request that was authenticated earlier is expected to commit.

@@ -21,7 +21,7 @@ from federation.errors import WrongState
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import is_genesis_pending, write_genesis_step
-from souverix.internal.v1.facts_pb2 import CertificateAuthority, RootReplacement
+from souverix.internal.v1.records_pb2 import CertificateAuthority, RootReplacement
 from souverix.trust.certificates import parse_der
 from souverix.v1 import audit_pb2
 

@@ -15,7 +15,6 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
-from souverix.internal.v1.facts_pb2 import DroppedEvents
 
 from controller.fleet import log_rollback
 from controller.fleet.state_view import get_resource_name
@@ -36,6 +35,7 @@ from federation.events.identifiers import Aspect, Key, StreamId
 from federation.state import dropped_events
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
+from souverix.internal.v1.records_pb2 import DroppedEvents
 from souverix.v1.backup_pb2 import LOSS_KIND_VOIDED_DECISION, Loss
 
 #: Length at which reported names are truncated. Only a compromised controller reports longer ones.

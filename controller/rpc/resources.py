@@ -34,7 +34,7 @@ from federation.errors import AlreadyExists, InvalidField
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -111,7 +111,7 @@ class ResourceMethods(ServicePart, Generic[M]):
                 name = self.kind.name(domain, subject)
                 raise AlreadyExists(f"{name} already exists; update it or choose another ID", subject=name)
             now = timestamp(context.proposal.wall_ms)
-            context.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+            context.write(domain, subject, EXISTENCE, records_pb2.Existence(exists=True, time=now))
             context.write(domain, subject, self.kind.aspect, request.spec)
 
         return await self.write(request, caller, domain, subject, decide)
@@ -139,7 +139,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         def decide(context: WriteContext) -> None:
             self._current_value(context.proposal, domain, subject, request.etag)
             now = timestamp(context.proposal.wall_ms)
-            existence = facts_pb2.Existence(exists=False, reason=reason, time=now)
+            existence = records_pb2.Existence(exists=False, reason=reason, time=now)
             context.write(domain, subject, EXISTENCE, existence)
 
         return await self.write(request, caller, domain, subject, decide)

@@ -36,7 +36,7 @@ from federation.events.incarnations import (
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing
 from federation.rules.root_key_rotation import ROOT_UNKNOWN
-from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, event_pb2, records_pb2
 from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
 
 #: Aspects that only an upstream controller may write in a domain. The exception is the root domain's CA, which the root
@@ -93,11 +93,11 @@ def is_genesis_run(stream: StreamId, seal: event_pb2.Seal, first_write: Write | 
     )
 
 
-def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> facts_pb2.Genesis | None:
+def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> records_pb2.Genesis | None:
     """Returns the genesis in `write` if the root key has signed it for this stream, or else None."""
     if write is None or write.aspect != GENESIS:
         return None
-    genesis: facts_pb2.Genesis = write.body()
+    genesis: records_pb2.Genesis = write.body()
     is_valid = (
         (genesis.domain, genesis.key.controller) == (stream.domain, stream.origin.controller)
         and get_generation(stream.origin.incarnation) == (genesis.key.first_incarnation or FIRST_INCARNATION)
@@ -111,7 +111,7 @@ def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, t
     """Returns whether the root controller is revoking its earlier key generations (`writes.root_replacement`)."""
     if write is None or write.aspect != STREAM_SEALED:
         return False
-    body: facts_pb2.StreamSealed = write.body()
+    body: records_pb2.StreamSealed = write.body()
     author, generation = stream.origin.controller, get_generation(stream.origin.incarnation)
     return (
         (body.controller, body.domain, body.deferred_by) == (author, stream.domain, "")
@@ -269,7 +269,7 @@ def _is_upstream(author: str, controller: str, domain: str, keys: KeyRing, table
     )
 
 
-def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
+def _is_valid_decision(body: records_pb2.UnappliedBatchDecision) -> bool:
     return (
         body.lane in LANES
         and body.decision in (controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD)
@@ -277,7 +277,9 @@ def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     )
 
 
-def _check_key_retirement(stream: StreamId, body: facts_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing) -> str:
+def _check_key_retirement(
+    stream: StreamId, body: records_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing
+) -> str:
     """Checks that a key is retired by its own controller, with a key that replaces it. Returns a reason if not."""
     is_valid = (body.controller, body.domain) == (stream.origin.controller, stream.domain) and len(
         body.stream_digests
@@ -299,7 +301,9 @@ def _check_root_key_rotation(
     return rejection.value if rejection is not None else ""
 
 
-def _check_timestamp_cap(stream: StreamId, record: facts_pb2.TimestampCap, keys: KeyRing, table: AuthorityTable) -> str:
+def _check_timestamp_cap(
+    stream: StreamId, record: records_pb2.TimestampCap, keys: KeyRing, table: AuthorityTable
+) -> str:
     """Checks a timestamp cap. Returns a rejection reason, or an empty string if it is valid.
 
     Only the origin and its upstream controllers may cap the origin's timestamps. Otherwise, any controller could use

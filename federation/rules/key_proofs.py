@@ -20,7 +20,7 @@ from typing import NamedTuple
 from federation.events.chain import Signer, Verifier, compute_key_id
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
-from souverix.internal.v1.facts_pb2 import KeyEndorsement
+from souverix.internal.v1.records_pb2 import KeyEndorsement
 
 ENDORSEMENT_TAG = b"souverix.key-endorsement.v1\0"
 

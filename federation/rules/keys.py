@@ -19,7 +19,7 @@ from federation.events.identifiers import LANES, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation, is_reachable, is_valid_generation
 from federation.rules.authority import AuthorityTable
 from federation.rules.root_key_rotation import RootChain
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import signing_key_pb2
 
 #: Reasons for rejecting a seal.
@@ -62,7 +62,7 @@ class KeyRing:
         self.roots = RootChain(verifier, root_key, root_chain)
         self._keys: dict[_Key, bytes] = {}
         #: Grants by key, then by domain and first incarnation.
-        self._grants: dict[_Key, dict[tuple[str, str], facts_pb2.KeyGrant]] = {}
+        self._grants: dict[_Key, dict[tuple[str, str], records_pb2.KeyGrant]] = {}
         self._domains: dict[str, frozenset[str]] = {}
         self._generations: dict[str, frozenset[str]] = {}
         #: Retirements by key, then by the domain that the controller serves.
@@ -77,7 +77,7 @@ class KeyRing:
 
     # Updates.
 
-    def add_grant(self, grant: facts_pb2.KeyGrant) -> None:
+    def add_grant(self, grant: records_pb2.KeyGrant) -> None:
         """Adds a granted key. Ignores the grant if its key_id does not match the key, or it is malformed."""
         if grant.key_id != compute_key_id(grant.public_key):
             return
@@ -97,7 +97,7 @@ class KeyRing:
             self._restricted_controllers.add(controller)
         self._entitlements.clear()
 
-    def retire(self, record: facts_pb2.KeyRetirement) -> None:
+    def retire(self, record: records_pb2.KeyRetirement) -> None:
         """Limits a key to its final positions. Further records only raise them, so their order does not matter."""
         by_domain = self._retirements.setdefault((record.controller, record.key_id), {})
         time_ms, ends, incarnations = by_domain.get(record.domain) or _Retirement(record.time_ms, {}, {})
@@ -117,7 +117,7 @@ class KeyRing:
 
     # Queries.
 
-    def grants(self) -> Iterator[facts_pb2.KeyGrant]:
+    def grants(self) -> Iterator[records_pb2.KeyGrant]:
         """Yields one grant for each combination of key, domain and first incarnation."""
         for grants_by_scope in self._grants.values():
             yield from (grants_by_scope[scope] for scope in sorted(grants_by_scope))
@@ -227,7 +227,7 @@ class KeyRing:
             if is_entitled and not self.is_revoked(controller, domain, key_id, table):
                 yield controller, public_key
 
-    def endorsement(self, controller: str, domain: str, key_id: str) -> facts_pb2.KeyEndorsement | None:
+    def endorsement(self, controller: str, domain: str, key_id: str) -> records_pb2.KeyEndorsement | None:
         """Returns the signature that certifies a key for `domain`, or None. A controller's first key has none."""
         for record in self._grants.get((controller, key_id), {}).values():
             if record.domain == domain and record.HasField("endorsement"):
@@ -295,9 +295,9 @@ class KeyRing:
         return self.verifier.verify(key, message, seal.signature)
 
 
-def index_stream_ends(controller: str, ends: Iterable[facts_pb2.StreamEnd]) -> dict[StreamId, facts_pb2.StreamEnd]:
+def index_stream_ends(controller: str, ends: Iterable[records_pb2.StreamEnd]) -> dict[StreamId, records_pb2.StreamEnd]:
     """Indexes stream ends by stream ID, keeping the lowest of any duplicates and skipping unknown lanes."""
-    ends_by_stream: dict[StreamId, facts_pb2.StreamEnd] = {}
+    ends_by_stream: dict[StreamId, records_pb2.StreamEnd] = {}
     for end in ends:
         lane = LANES.get(end.lane)
         if lane is not None:

@@ -18,7 +18,7 @@ from federation.events.identifiers import Aspect, Lane, Origin, StreamId
 from federation.events.incarnations import get_generation, is_valid_generation
 from federation.rules.keys import KeyRing, index_stream_ends
 from federation.rules.truncation import Truncation
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import controller_pb2
 
 #: Reasons why a stream accepts no more events.
@@ -54,9 +54,9 @@ class _Revocation(NamedTuple):
     domain: str
     incarnation: str
     known_generation: str
-    positions: dict[StreamId, facts_pb2.StreamEnd]
+    positions: dict[StreamId, records_pb2.StreamEnd]
     #: The record, if it only locks the controller out (see `federation.writes.deferred_revocations`).
-    deferred: facts_pb2.StreamSealed | None
+    deferred: records_pb2.StreamSealed | None
 
     def covers(self, stream: StreamId, is_within: IsWithin) -> bool:
         return stream.origin.incarnation <= self.incarnation and is_within(stream.domain, self.domain)
@@ -101,9 +101,9 @@ class StreamRestrictions:
         self._decisions: dict[StreamId, list[RangeDecision]] = {}
         self._contradicted: set[StreamId] = set()
         #: The stream ends that are listed separately from their revocation, by revoked incarnation and stream.
-        self._separate_ends: dict[tuple[str, StreamId], facts_pb2.StreamEnd] = {}
+        self._separate_ends: dict[tuple[str, StreamId], records_pb2.StreamEnd] = {}
 
-    def add_positions(self, record: facts_pb2.StreamSealed) -> None:
+    def add_positions(self, record: records_pb2.StreamSealed) -> None:
         """Adds one domain's stream ends to the revocation of a replaced root, which may arrive later."""
         for stream, end in index_stream_ends(record.controller, record.streams).items():
             if stream.domain == record.domain:
@@ -112,7 +112,7 @@ class StreamRestrictions:
                     end, self._separate_ends.get(key, end), key=lambda each: (each.last_sequence, each.chain_hash)
                 )
 
-    def add_revocation(self, record: facts_pb2.StreamSealed) -> None:
+    def add_revocation(self, record: records_pb2.StreamSealed) -> None:
         """Adds a revocation, which specifies the last valid event in each of a controller's streams."""
         entry = _Revocation(
             record.domain,
@@ -129,7 +129,7 @@ class StreamRestrictions:
         if record.author_incarnation:
             self.revoked_after_restore.add((record.domain, record.controller))
 
-    def add_decision(self, record: facts_pb2.UnappliedBatchDecision) -> StreamId:
+    def add_decision(self, record: records_pb2.UnappliedBatchDecision) -> StreamId:
         """Adds an accept or discard decision, and returns the stream that it applies to."""
         stream = decision_stream(record)
         entry = RangeDecision(
@@ -179,7 +179,7 @@ class StreamRestrictions:
             lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
         return lowest_limit
 
-    def list_deferred(self) -> list[facts_pb2.StreamSealed]:
+    def list_deferred(self) -> list[records_pb2.StreamSealed]:
         """Returns the deferred revocations whose streams no other revocation has ended yet."""
         return [
             revocation.deferred
@@ -249,6 +249,6 @@ class StreamRestrictions:
         )
 
 
-def decision_stream(decision: facts_pb2.UnappliedBatchDecision) -> StreamId:
+def decision_stream(decision: records_pb2.UnappliedBatchDecision) -> StreamId:
     """Returns the stream to which a decision applies. Raises `ValueError` for an unknown lane."""
     return StreamId(decision.domain, Origin(decision.controller, decision.incarnation), Lane(decision.lane))

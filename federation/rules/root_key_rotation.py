@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from federation.events.chain import GENESIS_TAG, Verifier
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import signing_key_pb2
 
 ENDORSEMENT_TAG = b"souverix.root.endorsement.v1\0"
@@ -95,20 +95,20 @@ class RootSigner(Protocol):
         """Signs a message (Ed25519)."""
 
 
-def genesis_message(genesis: facts_pb2.Genesis) -> bytes:
+def genesis_message(genesis: records_pb2.Genesis) -> bytes:
     """Returns the bytes that the root key signs."""
-    unsigned_genesis = facts_pb2.Genesis()
+    unsigned_genesis = records_pb2.Genesis()
     unsigned_genesis.CopyFrom(genesis)
     unsigned_genesis.ClearField("signature")
     return GENESIS_TAG + unsigned_genesis.SerializeToString(deterministic=True)
 
 
-def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:
+def genesis_hash(genesis: records_pb2.Genesis) -> bytes:
     """Returns the 32-byte hash that identifies a genesis. The hash excludes the signature."""
     return hashlib.sha256(genesis_message(genesis)).digest()
 
 
-def list_genesis_hashes(genesis: facts_pb2.Genesis) -> list[bytes]:
+def list_genesis_hashes(genesis: records_pb2.Genesis) -> list[bytes]:
     """Returns the hashes of all genesis records up to and including `genesis`. The first identifies the federation."""
     return [*genesis.previous_hashes, genesis_hash(genesis)]
 
@@ -197,7 +197,7 @@ class RootChain:
         ]
         return " ".join(parts)
 
-    def is_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
+    def is_genesis_valid(self, genesis: records_pb2.Genesis) -> bool:
         """Returns whether the configured root key certifies `genesis`.
 
         After a rotation, a former root key certifies only the genesis records that its rotation refers to.
@@ -211,7 +211,7 @@ class RootChain:
             first_rotation.old_public_key, genesis_message(genesis), genesis.signature
         )
 
-    def _is_later_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
+    def _is_later_genesis_valid(self, genesis: records_pb2.Genesis) -> bool:
         rotations = genesis.rotations
         first_hash = self._chain[0].genesis_hash if self._chain else self.genesis_hash
         if first_hash not in (b"", genesis.previous_hashes[0]) or self.find_mismatch(rotations):
@@ -229,7 +229,7 @@ class RootChain:
             return False
         return self.verifier.verify(signing_key, genesis_message(genesis), genesis.signature)
 
-    def adopt(self, genesis: facts_pb2.Genesis) -> None:
+    def adopt(self, genesis: records_pb2.Genesis) -> None:
         """Records the federation's identity and the rotations from a valid genesis."""
         self.genesis_hash = list_genesis_hashes(genesis)[0]
         self._chain += genesis.rotations[len(self._chain) :]

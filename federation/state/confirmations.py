@@ -10,7 +10,7 @@ from __future__ import annotations
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Key, Lane, Origin, StreamId
 from federation.rules.streams import get_own_stream
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 
 class Confirmations:
@@ -35,7 +35,7 @@ class Confirmations:
             self.unconfirmed.setdefault(stream, {})[key] = write.sequence
             self.change_count += 1
 
-    def record_confirmation(self, domain: str, confirmation: facts_pb2.Confirmation) -> list[Key]:
+    def record_confirmation(self, domain: str, confirmation: records_pb2.Confirmation) -> list[Key]:
         """Applies a confirmation written in a domain. Returns the keys that are now confirmed."""
         if confirmation.lane not in LANES:
             return []

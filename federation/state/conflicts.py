@@ -26,7 +26,7 @@ from federation.events.merge import (
     write_weight,
 )
 from federation.events.names import format_event_name
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2
 
 #: Maximum total size of the values in a conflict record. It keeps the record well below the event size limit.
@@ -175,11 +175,11 @@ class ConflictLedger:
         return [conflict for conflict in self.unrecorded.values() if conflict.is_complete]
 
 
-def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:
+def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[records_pb2.RecordedValue]:
     """Converts concurrent writes to conflict record entries, winner first."""
     ranked_writes = sorted(((rank(key, write), write) for write in writes), reverse=True)
     return [
-        facts_pb2.RecordedValue(
+        records_pb2.RecordedValue(
             controller=write.origin.controller,
             incarnation=write.origin.incarnation,
             sequence=write.sequence,
@@ -196,27 +196,27 @@ def build_conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list
     ]
 
 
-def format_value_event_name(domain: str, aspect: str, value: facts_pb2.RecordedValue) -> str:
+def format_value_event_name(domain: str, aspect: str, value: records_pb2.RecordedValue) -> str:
     """Returns the name of the event that wrote one of the values of a conflict in `domain` and `aspect`."""
     origin = Origin(value.controller, value.incarnation)
     return format_event_name(StreamId(domain, origin, aspect_by_name(aspect).lane), value.sequence)
 
 
-def get_recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
+def get_recorded_win_reason(values: Sequence[records_pb2.RecordedValue]) -> conflict_pb2.WinReason:
     """Returns why the first conflicting value won over the second, or UNSPECIFIED if that cannot be determined."""
     if len(values) < 2 or not values[1].effective_hlc:
         return conflict_pb2.WIN_REASON_UNSPECIFIED
     return find_win_reason(_precedence(values[0]), _precedence(values[1]))
 
 
-def _precedence(value: facts_pb2.RecordedValue) -> Precedence:
+def _precedence(value: records_pb2.RecordedValue) -> Precedence:
     weight = write_weight(unconfirmed=value.unconfirmed, last_write_wins=False)
     if value.HasField("weight"):
         weight = Weight(min(value.weight, Weight.MASTER_OF_RECORD))
     return Precedence(tuple(value.term), weight, value.effective_hlc)
 
 
-def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved: bool) -> facts_pb2.ConflictRecord:
+def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved: bool) -> records_pb2.ConflictRecord:
     """Builds the record for a conflict, listing the winner first.
 
     `resolved` indicates that the conflict has already been resolved. If the values exceed `MAX_RECORDED_VALUES_BYTES`,
@@ -224,7 +224,7 @@ def build_conflict_record(conflict: UnrecordedConflict, rank: Rank, *, resolved:
     controller, incarnation and sequence number.
     """
     key = conflict.key
-    record = facts_pb2.ConflictRecord(
+    record = records_pb2.ConflictRecord(
         conflict_id=conflict.conflict_id,
         domain=key.domain,
         subject=key.subject,

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from federation.events.aspects import AUDIT, EXISTENCE, KEY_RETIREMENT, ROLE_BINDING
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2, snapshot_pb2
+from souverix.internal.v1 import records_pb2, snapshot_pb2
 from souverix.v1.options_pb2 import Role
 
 #: Number of dropped events per domain (about 4 MB) that remain after an eviction, which starts at a quarter more.
@@ -49,7 +49,7 @@ class EventIdentity(NamedTuple):
     summary: str
 
 
-def is_client_write(event: EventIdentity | facts_pb2.DroppedEvent) -> bool:
+def is_client_write(event: EventIdentity | records_pb2.DroppedEvent) -> bool:
     """Returns whether an event is a change that a client may have to repeat, rather than an automatic record."""
     return event.aspect != AUDIT and (
         bool(event.request_id) or not event.principal.startswith(("controller:", "node:"))
@@ -119,12 +119,12 @@ class DroppedEvents:
                 self._records.pop(domain, None)
                 self.change_count += 1
 
-    def build_record(self, domain: str) -> facts_pb2.DroppedEvents:
+    def build_record(self, domain: str) -> records_pb2.DroppedEvents:
         """Builds a domain's record. It lists the clients' writes, newest first, and then examples of other events."""
         if domain in self._records:
-            return facts_pb2.DroppedEvents.FromString(self._records[domain])
+            return records_pb2.DroppedEvents.FromString(self._records[domain])
         missing, size_bytes = self.missing[domain], 0
-        record = facts_pb2.DroppedEvents(domain=domain, count=min(len(missing), MAX_TRACKED_EVENTS))
+        record = records_pb2.DroppedEvents(domain=domain, count=min(len(missing), MAX_TRACKED_EVENTS))
         for event in sorted(missing, key=_get_priority, reverse=True):
             has_examples = len(record.events) >= MAX_EXAMPLES and not is_client_write(event)
             if has_examples or size_bytes >= MAX_LISTED_BYTES:
@@ -156,6 +156,6 @@ class DroppedEvents:
             )
 
 
-def _to_message(domain: str, count: int, identities: Iterable[EventIdentity]) -> facts_pb2.DroppedEvents:
-    events = [facts_pb2.DroppedEvent(**identity._asdict()) for identity in identities]
-    return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)
+def _to_message(domain: str, count: int, identities: Iterable[EventIdentity]) -> records_pb2.DroppedEvents:
+    events = [records_pb2.DroppedEvent(**identity._asdict()) for identity in identities]
+    return records_pb2.DroppedEvents(domain=domain, count=count, events=events)

@@ -12,8 +12,8 @@ from federation.rules.keys import index_stream_ends
 from federation.state.digests import MERGED_LANES
 from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import StreamEnd
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
+from souverix.internal.v1.records_pb2 import StreamEnd
 from souverix.v1.move_pb2 import (
     MOVE_PHASE_CANCELLED,
     MOVE_PHASE_COPIED,

@@ -22,13 +22,13 @@ from federation.events.aspects import NAME_COLLISION
 from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: The collection of collision records, whose subjects are "names/domains/{id}" and "names/nodes/{id}".
 COLLECTION = "names"
 
 
-def collision_key(domain: str, subject: str) -> Key[facts_pb2.NameCollision]:
+def collision_key(domain: str, subject: str) -> Key[records_pb2.NameCollision]:
     """Returns the key of the collision record for `subject`, which is "domains/{id}" or "nodes/{id}"."""
     return Key(domain, f"{COLLECTION}/{subject}", NAME_COLLISION)
 

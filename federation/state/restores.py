@@ -7,7 +7,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
 from federation.events.incarnations import get_generation_end, is_restored, is_valid_incarnation
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import LogRolledBack
+from souverix.internal.v1.records_pb2 import LogRolledBack
 
 
 def is_valid_restore_record(write: Write[LogRolledBack], controller: str) -> bool:

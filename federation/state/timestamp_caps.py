@@ -21,13 +21,13 @@ from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 
 #: Maximum number of pending caps per stream. Further runs are merged into the last pending cap.
 MAX_UNCAPPED_PER_STREAM = 1000
 
 
-def cap_key(domain: str, record: facts_pb2.TimestampCap) -> Key[facts_pb2.TimestampCap]:
+def cap_key(domain: str, record: records_pb2.TimestampCap) -> Key[records_pb2.TimestampCap]:
     """Returns the key under which a timestamp cap is stored."""
     origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
     return Key(domain, f"timestamp-caps/{origin}", TIMESTAMP_CAP)
@@ -35,9 +35,9 @@ def cap_key(domain: str, record: facts_pb2.TimestampCap) -> Key[facts_pb2.Timest
 
 def build_cap(
     stream: StreamId, future_sequences: Sequence[int], chain_hash: bytes, received_hlc: int
-) -> facts_pb2.TimestampCap:
+) -> records_pb2.TimestampCap:
     """Builds a timestamp cap. `future_sequences` are the sorted sequence numbers of the events to cap."""
-    return facts_pb2.TimestampCap(
+    return records_pb2.TimestampCap(
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
         lane=int(stream.lane),
@@ -64,7 +64,7 @@ def can_cap_stream(table: AuthorityTable, own_domain: str, writer_domain: str | 
 
 def caps_for_future_events(
     local_streams: Mapping[StreamId, StreamState], time_ms: int
-) -> Iterator[tuple[StreamId, facts_pb2.TimestampCap]]:
+) -> Iterator[tuple[StreamId, records_pb2.TimestampCap]]:
     """Yields a timestamp cap for each stream whose latest events are more than `MAX_AHEAD_MS` ahead of `time_ms`."""
     for stream, stream_state in local_streams.items():
         first_sequence = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
@@ -73,7 +73,7 @@ def caps_for_future_events(
             yield (stream, build_cap(stream, future_range, stream_state.chain_hash, ms_to_hlc(time_ms)))
 
 
-def original_time_ms(stream_state: StreamState, record: facts_pb2.TimestampCap) -> int:
+def original_time_ms(stream_state: StreamState, record: records_pb2.TimestampCap) -> int:
     """Returns the uncorrected time of the events that a pending timestamp cap covers, in Unix milliseconds."""
     return hlc_to_ms(record.copied_hlc) or stream_state.index.commit_time_ms(record.last_sequence) or 0
 
@@ -85,9 +85,9 @@ class TimestampCaps:
         #: Recorded caps: (first event, last event, timestamp).
         self.ranges: dict[StreamId, list[tuple[int, int, int]]] = {}
         #: Pending caps. It may not be known yet whether this controller is responsible for writing them.
-        self.uncapped: dict[StreamId, list[facts_pb2.TimestampCap]] = {}
+        self.uncapped: dict[StreamId, list[records_pb2.TimestampCap]] = {}
 
-    def put(self, domain: str, record: facts_pb2.TimestampCap) -> StreamId:
+    def put(self, domain: str, record: records_pb2.TimestampCap) -> StreamId:
         """Adds a recorded cap and returns the stream to which it applies."""
         stream = StreamId(domain, Origin(record.controller, record.incarnation), Lane(record.lane))
         entry = (record.first_sequence, record.last_sequence, record.received_hlc)
@@ -174,7 +174,7 @@ class TimestampCaps:
             ]
         )
 
-    def _add_pending(self, stream: StreamId, record: facts_pb2.TimestampCap) -> None:
+    def _add_pending(self, stream: StreamId, record: records_pb2.TimestampCap) -> None:
         pending_records = self.uncapped.setdefault(stream, [])
         if len(pending_records) < MAX_UNCAPPED_PER_STREAM:
             pending_records.append(record)

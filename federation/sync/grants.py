@@ -27,7 +27,7 @@ from federation.sync.name_claims import serves_other_domain
 from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult, StreamHead, validate_run
-from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 
 #: Size limits for a grant. It is usually one run of about 2 KiB, but sync may have joined later events to that run.
 MAX_GRANT_RUNS = 64
@@ -45,7 +45,7 @@ class Grant:
     """A grant whose signatures are verified."""
 
     #: The newest signing key in the grant.
-    key: facts_pb2.KeyGrant
+    key: records_pb2.KeyGrant
     #: The signed events, oldest first.
     runs: Sequence[event_pb2.Run]
     #: The child's highest incarnation that these events revoke, or empty.

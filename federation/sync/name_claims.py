@@ -23,7 +23,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receive import MAX_RUN_BYTES, ReceiveResult, is_signed_by_revoked_key
 from federation.writes.run_verification import RunVerification, try_decode_run
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 
 #: Aspects that assign a controller to a domain.
 _CLAIMING_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
@@ -152,22 +152,22 @@ def _extract_claims(
 
 def _find_collision(
     proposal: Proposal, scope: LinkScope, stream: StreamId, claims: Sequence[Write]
-) -> facts_pb2.NameCollision | None:
+) -> records_pb2.NameCollision | None:
     """Returns the ID collision that the domain and controller declarations in `claims` would cause, or None."""
     state, domain = proposal.state, stream.domain
     if scope.is_foreign(domain):
-        return facts_pb2.NameCollision()
+        return records_pb2.NameCollision()
     parent = _get_parent_declared_by(claims[0]) if claims else ""
     if parent:
         if any(known_parent != parent for known_parent in _known_parents(state, domain)):
-            return facts_pb2.NameCollision()
+            return records_pb2.NameCollision()
         is_parent_declined = _has_collision_record(proposal, scope, parent) or not scope.is_unambiguous(parent)
         if is_parent_declined and state.authority.get_record(domain) is None:
-            return facts_pb2.NameCollision(declined_parent=parent)
+            return records_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
             if serves_other_domain(state, controller := claim.body().controller, domain):
-                return facts_pb2.NameCollision(controller=controller)
+                return records_pb2.NameCollision(controller=controller)
     return None
 
 
@@ -197,7 +197,7 @@ def serves_other_domain(state: FederationState, controller: str, domain: str) ->
     return bool(served_domains) and domain not in served_domains
 
 
-def find_pending_withdrawals(state: FederationState, own_domain: str) -> list[tuple[Key, facts_pb2.NameCollision]]:
+def find_pending_withdrawals(state: FederationState, own_domain: str) -> list[tuple[Key, records_pb2.NameCollision]]:
     """Returns updated collision records that tell the parent whether each colliding domain still exists.
 
     A colliding domain's streams are not replicated, so the parent would otherwise never learn of its deletion.
@@ -212,7 +212,7 @@ def find_pending_withdrawals(state: FederationState, own_domain: str) -> list[tu
         write = pick_winner(key, records, state.rank)
         existence = state.winner(Key(domain, colliding_subject, EXISTENCE))
         is_deleted = existence is None or not existence.body().exists or domain in state.authority.retired
-        collision: facts_pb2.NameCollision = write.body()
+        collision: records_pb2.NameCollision = write.body()
         if collision.given_up != is_deleted and not collision.declined_parent:
             collision.given_up = is_deleted
             if write.origin.controller != state.controller:

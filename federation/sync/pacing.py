@@ -27,7 +27,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 
 #: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
 REPORTS: Final = (ACTUAL_STATE, LOCAL_REPORT, INVENTORY, LOCAL_EVENT)

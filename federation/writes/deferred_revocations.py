@@ -17,8 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import deepcopy
 
-from souverix.internal.v1.facts_pb2 import KeyGrant, RevocationTarget, StreamSealed
-
 from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_SEALED
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
@@ -28,6 +26,7 @@ from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut, last_incarnation
+from souverix.internal.v1.records_pb2 import KeyGrant, RevocationTarget, StreamSealed
 
 
 def list_own_deferred(state: FederationState) -> list[StreamSealed]:

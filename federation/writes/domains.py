@@ -17,7 +17,7 @@ from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Aspect, Key
 from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
 #: Writes one event, given its domain, subject, aspect and body: `Proposal.write` with the principal bound.
@@ -103,7 +103,7 @@ def declare_domain(write: WriteEvent, declaration: DomainDeclaration, parent_ter
             domain,
             f"controllers/{declaration.controller}",
             KEY_GRANT,
-            facts_pb2.KeyGrant(
+            records_pb2.KeyGrant(
                 controller=declaration.controller,
                 domain=domain,
                 key_id=compute_key_id(declaration.public_key),
@@ -113,7 +113,7 @@ def declare_domain(write: WriteEvent, declaration: DomainDeclaration, parent_ter
     spec = domain_pb2.DomainSpec(conflict_strategy=DEFAULT_STRATEGY)
     spec.MergeFrom(declaration.spec)
     write(domain, subject, DOMAIN_SPEC, spec)
-    existence = facts_pb2.Existence(exists=True, reason=declaration.reason)
+    existence = records_pb2.Existence(exists=True, reason=declaration.reason)
     existence.time.FromMilliseconds(wall_ms)
     write(domain, subject, EXISTENCE, existence)
 
@@ -128,7 +128,7 @@ def declare_child(
     domain, subject = declaration.domain, f"domains/{declaration.domain}"
     declare_domain(write, declaration, parent_term, wall_ms)
     if ca_certificates:
-        ca_record = facts_pb2.CertificateAuthority(domain=domain, certificates=ca_certificates)
+        ca_record = records_pb2.CertificateAuthority(domain=domain, certificates=ca_certificates)
         write(domain, subject, CERTIFICATE_AUTHORITY, ca_record)
 
 

@@ -14,8 +14,6 @@ second retirement covers those events.
 
 from __future__ import annotations
 
-from souverix.internal.v1.facts_pb2 import Genesis, KeyRetirement
-
 from federation.errors import InvalidField
 from federation.events.aspects import KEY_RETIREMENT
 from federation.events.identifiers import Identity, Origin, StreamId
@@ -26,6 +24,7 @@ from federation.rules.streams import get_own_stream
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import get_genesis_key
+from souverix.internal.v1.records_pb2 import Genesis, KeyRetirement
 
 
 def find_key_to_retire(state: FederationState, identity: Identity, key_id: str, *, may_lack_events: bool) -> str:

@@ -13,7 +13,7 @@ from federation.events.identifiers import Key
 from federation.state.deletions import find_lost_values
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import aspect_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, records_pb2
 
 
 def find_pending_lost_changes(state: FederationState, controller: str) -> list[tuple[str, str]]:
@@ -45,7 +45,7 @@ def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> N
     # The writer's clock may have been ahead, and the timestamp cap may not have arrived yet.
     effective_hlc = proposal.state.effective_hlc(existence_key, change)
     timestamp = min(effective_hlc, ms_to_hlc(proposal.wall_ms))
-    record = facts_pb2.Existence(
+    record = records_pb2.Existence(
         exists=True,
         reason="updated concurrently with its deletion",
         yields=change.aspect.options.deletion == aspect_pb2.DELETION_WINS,

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
-from souverix.internal.v1.facts_pb2 import Placement
 
 from federation.events.aspects import (
     ARTIFACT_VERDICT,
@@ -43,6 +42,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
 from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1 import domain_pb2, graph_pb2, move_pb2
 
 M = TypeVar("M", bound=Message)

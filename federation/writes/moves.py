@@ -48,8 +48,8 @@ from federation.writes.domains import DomainDeclaration, declare_child, retire_d
 from federation.writes.move_copies import copy_declarations, declarations_to_copy, rewrite_for_successor
 from federation.writes.placement import common_ancestor, is_fully_processed
 from federation.writes.proposal import Proposal, Savepoint
-from souverix.internal.v1.facts_pb2 import StreamEnd
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, SourceClosed, WriterEnded
+from souverix.internal.v1.records_pb2 import StreamEnd
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import authority_pb2, domain_pb2, move_pb2
 

@@ -29,7 +29,7 @@ from federation.state.name_collisions import (
 )
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 
 #: Number of decoded placements to cache, matching the number of nodes that the store keeps in memory. Every node
 #: request needs a placement. The cache key is the event's bytes, which are immutable.
@@ -305,7 +305,7 @@ def placement_chain_id(domain: str, placement: Write) -> str:
 
 def record_collisions(proposal: Proposal, subject: str) -> None:
     """Writes a record for each of the node's `find_pending_collisions`."""
-    collision = facts_pb2.NameCollision()
+    collision = records_pb2.NameCollision()
     collision.time.FromMilliseconds(proposal.wall_ms)
     for key in find_pending_collisions(proposal.state, subject):
         proposal.write(*key, collision, principal=f"controller:{proposal.identity.controller}")

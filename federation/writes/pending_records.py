@@ -12,7 +12,7 @@ from federation.state.conflicts import UnrecordedConflict
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import can_cap_stream, cap_key, caps_for_future_events, original_time_ms
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 
 def write_confirmations(proposal: Proposal) -> None:
@@ -24,7 +24,7 @@ def write_confirmations(proposal: Proposal) -> None:
             return
 
 
-def pending_confirmations(state: FederationState, controller: str) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
+def pending_confirmations(state: FederationState, controller: str) -> Iterator[tuple[Key, records_pb2.Confirmation]]:
     """Yields the confirmations that `controller` must write as master-of-record, skipping domains in transfer."""
     for stream, unconfirmed in state.confirmations.unconfirmed.items():
         if not state.authority.is_master_of_record(controller, stream.domain):
@@ -33,7 +33,7 @@ def pending_confirmations(state: FederationState, controller: str) -> Iterator[t
         subject = f"streams/{writer}.{incarnation}.{lane.name.lower()}"
         yield (
             Key(stream.domain, subject, CONFIRMATION),
-            facts_pb2.Confirmation(
+            records_pb2.Confirmation(
                 controller=writer, incarnation=incarnation, lane=lane, sequence=max(unconfirmed.values())
             ),
         )
@@ -49,7 +49,9 @@ def conflicts_to_record(state: FederationState, controller: str) -> list[Unrecor
     ]
 
 
-def iter_pending_drop_records(state: FederationState, own_domain: str) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
+def iter_pending_drop_records(
+    state: FederationState, own_domain: str
+) -> Iterator[tuple[Key, records_pb2.DroppedEvents]]:
     """Yields the records of dropped and voided events that are missing or out of date."""
     if state.authority.get_path(own_domain) is None:
         return
@@ -74,7 +76,9 @@ def iter_pending_drop_records(state: FederationState, own_domain: str) -> Iterat
                 yield key, record
 
 
-def _find_record_domain(state: FederationState, own_domain: str, subject: str, record: facts_pb2.DroppedEvents) -> str:
+def _find_record_domain(
+    state: FederationState, own_domain: str, subject: str, record: records_pb2.DroppedEvents
+) -> str:
     """Returns the domain for a record of dropped events: preferably theirs, unless the record already has another.
 
     If a revocation has voided their domain, a writer's domain is used, because every child can read `own_domain`.
@@ -93,7 +97,7 @@ def _find_record_domain(state: FederationState, own_domain: str, subject: str, r
     return next((domain for domain in candidates if is_within(domain, own_domain)), own_domain)
 
 
-def _iter_writers(state: FederationState, record: facts_pb2.DroppedEvents) -> Iterator[str]:
+def _iter_writers(state: FederationState, record: records_pb2.DroppedEvents) -> Iterator[str]:
     """Yields the writers of a record's events, and then the controllers that wrote their voided key grants."""
     writers = list(dict.fromkeys(event.controller for event in record.events))
     yield from writers
@@ -112,7 +116,7 @@ def _iter_writers(state: FederationState, record: facts_pb2.DroppedEvents) -> It
 
 def find_pending_timestamp_caps(
     state: FederationState, own_domain: str, latest_ms: int | None = None
-) -> list[tuple[Key, facts_pb2.TimestampCap]]:
+) -> list[tuple[Key, records_pb2.TimestampCap]]:
     """Returns the timestamp caps that the controller of `own_domain` still has to write.
 
     They cover events that arrived before their writer was known, and local events that are ahead of every clock.
@@ -121,7 +125,7 @@ def find_pending_timestamp_caps(
     """
     table, keys = state.authority, state.keys
 
-    def is_due(stream: StreamId, record: facts_pb2.TimestampCap) -> bool:
+    def is_due(stream: StreamId, record: records_pb2.TimestampCap) -> bool:
         writer = stream.origin.controller
         if writer != state.controller:
             return can_cap_stream(table, own_domain, keys.find_domain(writer), stream)

@@ -48,7 +48,7 @@ from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
 from federation.writes.node_chains import LAST_EPOCH, find_placement_chains, get_next_epoch, placement_chain_id
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, records_pb2
 from souverix.v1 import connectivity_pb2
 
 #: Aspects that are copied when a node moves. The placement is rewritten instead, and the local lane stays behind.
@@ -102,7 +102,7 @@ def move_node(
     reason: str = "",
     assignment: assignment_pb2.NodeAssignment | None = None,
     known_until_ms: int = 0,
-) -> facts_pb2.Placement:
+) -> records_pb2.Placement:
     """Moves a node between domains and returns its new placement. Must run on a common ancestor of both.
 
     If `assignment` is given, it is written to the new domain instead of a copy of the old assignment.
@@ -143,7 +143,7 @@ def move_node(
             for sibling in siblings:
                 demoted = is_outranked(proposal.state, old_key, sibling, siblings)
                 copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted, known_until_ms=known_until_ms)
-    placement = facts_pb2.Placement(
+    placement = records_pb2.Placement(
         domain=new_domain,
         epoch=get_next_epoch(old_placement.body().epoch, *_iter_epochs(proposal, subject, old_domain)),
         moved_from_domain=old_domain,
@@ -193,7 +193,7 @@ def _require_no_id_collision(proposal: Proposal, subject: str, old_domain: str, 
 
 def former_placements(
     state: FederationState, controller: str, subject: str
-) -> Iterator[tuple[str, Write[facts_pb2.Placement]]]:
+) -> Iterator[tuple[str, Write[records_pb2.Placement]]]:
     """Yields (domain, placement) for each domain that `controller` has moved the node out of."""
     for domain in state.domains_of_subject.get(subject, ()):
         placement = state.winner(Key(domain, subject, PLACEMENT))
@@ -302,7 +302,7 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
     return len(uncopied_writes)
 
 
-def find_partial_moves(state: FederationState, controller: str, subject: str) -> list[Write[facts_pb2.Placement]]:
+def find_partial_moves(state: FederationState, controller: str, subject: str) -> list[Write[records_pb2.Placement]]:
     """Returns the placements of moves by `controller` that are recorded in the new domain but not in the old one.
 
     This can happen after a restore, because a log recovers only the events that had reached its peers.
@@ -328,7 +328,7 @@ def find_partial_moves(state: FederationState, controller: str, subject: str) ->
 
 
 def _precedes(
-    state: FederationState, domain: str, write: Write[facts_pb2.Placement], move: facts_pb2.Placement
+    state: FederationState, domain: str, write: Write[records_pb2.Placement], move: records_pb2.Placement
 ) -> bool:
     """Returns whether a node's placement in `domain` is older than `move`.
 
@@ -360,7 +360,7 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
         proposal.write(old_domain, subject, PLACEMENT, placement, principal=move.principal, hlc=move.hlc)
 
 
-def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.Placement] | None:
+def find_lost_arrival(state: FederationState, subject: str) -> Write[records_pb2.Placement] | None:
     """Returns the node's latest move if this controller made it, and only the old domain has recorded it.
 
     The node is then in neither domain. This happens if a restore loses the events for the new domain.
@@ -386,7 +386,7 @@ def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.P
     return None
 
 
-def can_repeat_arrival(state: FederationState, move: Write[facts_pb2.Placement]) -> bool:
+def can_repeat_arrival(state: FederationState, move: Write[records_pb2.Placement]) -> bool:
     """Returns whether the new domain of a move from `find_lost_arrival` exists, and may get the node's configuration.
 
     If a rejected late write has replaced a moved value, the node would arrive without either of them.
@@ -403,7 +403,7 @@ def can_repeat_arrival(state: FederationState, move: Write[facts_pb2.Placement])
     )
 
 
-def _may_copy_again(state: FederationState, write: Write, placement: facts_pb2.Placement) -> bool:
+def _may_copy_again(state: FederationState, write: Write, placement: records_pb2.Placement) -> bool:
     """Returns whether a value was part of a move, or is a late write that may be copied.
 
     Only the digest can tell: a restore has lost the order of arrival, and the writer chooses the timestamp.
@@ -420,7 +420,7 @@ def _compute_value_digest(write: Write) -> bytes:
 
 
 def repeat_arrival(
-    proposal: Proposal, move: Write[facts_pb2.Placement], assignment: assignment_pb2.NodeAssignment | None
+    proposal: Proposal, move: Write[records_pb2.Placement], assignment: assignment_pb2.NodeAssignment | None
 ) -> None:
     """Writes the new domain's half of a move from `find_lost_arrival` again. See `move_node` for `assignment`.
 
@@ -451,13 +451,13 @@ def repeat_arrival(
         write(domain, subject, PLACEMENT, placement, unconfirmed=move.unconfirmed)
 
 
-def undo_move(proposal: Proposal, move: Write[facts_pb2.Placement]) -> None:
+def undo_move(proposal: Proposal, move: Write[records_pb2.Placement]) -> None:
     """Returns a node to its old domain, because a move from `find_lost_arrival` cannot be repeated.
 
     The node gets its old epoch. If the lost events return after all, `finish_partial_moves` completes the move.
     """
     moved = move.body()
-    placement = facts_pb2.Placement(
+    placement = records_pb2.Placement(
         domain=moved.moved_from_domain,
         epoch=moved.epoch - 1,
         moved_from_domain=moved.domain,

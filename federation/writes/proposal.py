@@ -43,7 +43,7 @@ from federation.writes.domains import ConflictStrategyCache
 from federation.writes.receive import ReceiveResult, StreamHead, check_received_run
 from federation.writes.run_verification import RunVerification
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 
 #: Maximum event size. An event, with its enclosing run and commit, must fit in one etcd request.
 MAX_EVENT_BYTES = 256 * 1024
@@ -259,7 +259,7 @@ class Proposal:
             hlc = self._clock.tick(self._clock_ms)
         if last_write_wins is None:
             last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
-        is_deletion = isinstance(body, facts_pb2.Existence) and not body.exists
+        is_deletion = isinstance(body, records_pb2.Existence) and not body.exists
         encoded_event = encode_event(
             self._origin,
             subject,
@@ -368,9 +368,9 @@ class Proposal:
         elif aspect == GENESIS:
             self._terms[domain] = (body.authority.term,)
 
-    def endorse(self, controller: str, domain: str, public_key: bytes) -> facts_pb2.KeyEndorsement:
+    def endorse(self, controller: str, domain: str, public_key: bytes) -> records_pb2.KeyEndorsement:
         """Returns this controller's signature over a new key for the `controller` that serves `domain`."""
-        endorsement = facts_pb2.KeyEndorsement(
+        endorsement = records_pb2.KeyEndorsement(
             controller=controller,
             domain=domain,
             public_key=public_key,

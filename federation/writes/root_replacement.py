@@ -24,7 +24,7 @@ from federation.rules.streams import get_own_stream
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import Position, get_valid_positions
-from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
+from souverix.internal.v1.records_pb2 import Genesis, StreamSealed
 
 #: Number of domains whose positions share a commit. Each domain needs a signature.
 DOMAINS_PER_COMMIT = 64

@@ -22,7 +22,7 @@ from federation.events.incarnations import (
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: The last valid event of a stream, and the chain hash after it.
 Position = tuple[int, bytes]
@@ -132,7 +132,7 @@ def may_lack_events(state: FederationState, controller: str, *, is_recovering: b
 
 def decide_revocation(
     state: FederationState, controller: str, domain: str, reason: str, *, is_recovering: bool
-) -> facts_pb2.StreamSealed:
+) -> records_pb2.StreamSealed:
     """Builds a revocation that keeps the controller's existing events. Raises `InvalidWrite` if `reason` is empty.
 
     If this controller may lack some of them, the revocation is deferred (see `federation.writes.deferred_revocations`).
@@ -145,7 +145,7 @@ def decide_revocation(
     return build_revocation(state, controller, domain, positions, reason)
 
 
-def build_cut(state: FederationState, deferred: facts_pb2.StreamSealed) -> facts_pb2.StreamSealed:
+def build_cut(state: FederationState, deferred: records_pb2.StreamSealed) -> records_pb2.StreamSealed:
     """Builds the revocation that ends the streams of a deferred one. It does not cover a key granted since then."""
     controller, domain = deferred.controller, deferred.domain
     positions = {
@@ -161,7 +161,7 @@ def build_cut(state: FederationState, deferred: facts_pb2.StreamSealed) -> facts
 
 def build_revocation(
     state: FederationState, controller: str, domain: str, positions: Mapping[StreamId, Position], reason: str
-) -> facts_pb2.StreamSealed:
+) -> records_pb2.StreamSealed:
     """Builds the record that revokes a controller's streams.
 
     Args:
@@ -176,7 +176,7 @@ def build_revocation(
     """
     if not reason:
         raise InvalidWrite("reason is required for the audit log", field="reason")
-    revocation = facts_pb2.StreamSealed(
+    revocation = records_pb2.StreamSealed(
         controller=controller, domain=domain, incarnation=last_incarnation(state, controller), reason=reason
     )
     if (own_incarnation := state.get_own_incarnation()) != FIRST_INCARNATION:
@@ -197,7 +197,7 @@ def build_revocation(
     return revocation
 
 
-def count_voided_events(state: FederationState, revocation: facts_pb2.StreamSealed) -> int:
+def count_voided_events(state: FederationState, revocation: records_pb2.StreamSealed) -> int:
     """Returns how many of the revoked controller's events in this log are invalid under a new revocation."""
     if revocation.deferred_by:
         return 0
@@ -213,7 +213,7 @@ def build_key_grant(
     wall_ms: int,
     *,
     is_replacement: bool = False,
-) -> facts_pb2.KeyGrant:
+) -> records_pb2.KeyGrant:
     """Builds the grant for a controller's new signing key. The first key after a revocation gets a new generation.
 
     Args:
@@ -234,12 +234,12 @@ def build_key_grant(
     else:
         valid_from = unrevoked_generations[0] if revoked_incarnation else ""
     key_id = compute_key_id(public_key)
-    return facts_pb2.KeyGrant(
+    return records_pb2.KeyGrant(
         controller=controller, domain=domain, key_id=key_id, public_key=public_key, first_incarnation=valid_from
     )
 
 
-def build_planned_grant(proposal: Proposal, controller: str, domain: str, public_key: bytes) -> facts_pb2.KeyGrant:
+def build_planned_grant(proposal: Proposal, controller: str, domain: str, public_key: bytes) -> records_pb2.KeyGrant:
     """Builds the grant for a planned key change (`federation.writes.key_change`).
 
     The new key replaces all earlier keys, including any that were granted but never used. Raises `WrongState` if the

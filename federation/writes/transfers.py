@@ -14,7 +14,7 @@ from federation.events.aspects import AUTHORITY, AUTHORITY_RELEASE
 from federation.events.identifiers import Key, StreamId
 from federation.rules.authority import next_authority_record
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2
 
 
@@ -23,7 +23,7 @@ def authority_key(domain: str) -> Key[authority_pb2.AuthorityRecord]:
     return Key(domain, f"domains/{domain}", AUTHORITY)
 
 
-def release_key(domain: str) -> Key[facts_pb2.AuthorityRelease]:
+def release_key(domain: str) -> Key[records_pb2.AuthorityRelease]:
     """Returns the key under which the outgoing master-of-record releases a domain."""
     return Key(domain, f"domains/{domain}", AUTHORITY_RELEASE)
 
@@ -150,10 +150,10 @@ def find_command_to_unblock_grants(state: FederationState, domain: str) -> str:
     return ""
 
 
-def find_pending_releases(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
+def find_pending_releases(state: FederationState, controller: str) -> list[records_pb2.AuthorityRelease]:
     """Returns the records that `controller` must write to release the domains that are being transferred from it."""
     return [
-        facts_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
+        records_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
         for record in state.authority.records.values()
         if record.next_master
         and record.master_of_record == controller

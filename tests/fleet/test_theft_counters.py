@@ -6,7 +6,6 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from souverix.internal.v1.facts_pb2 import Placement
 
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import (
@@ -22,6 +21,7 @@ from federation.events.identifiers import Dot, Key, Origin
 from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
+from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1 import controller_pb2, node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet

@@ -20,7 +20,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import write_genesis_step
 from federation.writes.stream_revocation import build_revocation
 from souverix.internal.v1.bundle_pb2 import Manifest
-from souverix.internal.v1.facts_pb2 import Genesis
+from souverix.internal.v1.records_pb2 import Genesis
 from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.files import TrustFiles

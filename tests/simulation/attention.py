@@ -30,7 +30,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.signing_blocked import is_in_lost_generation
 from federation.writes.stream_revocation import build_key_grant, build_planned_grant, decide_revocation
 from federation.writes.transfers import authority_key, find_command_to_unblock_grants, plan_transfer
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, controller_pb2
 from tests.simulation.backups import Backup
 from tests.simulation.bundles import MemoryLedger
@@ -255,7 +255,7 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             for w in writes
         ):
             continue  # The operator first confirms who wrote the batch.
-        decision = facts_pb2.UnappliedBatchDecision(
+        decision = records_pb2.UnappliedBatchDecision(
             controller=stream.controller,
             domain=domain,
             incarnation=stream.incarnation,
@@ -289,7 +289,7 @@ def confirm_membership(proposal: Proposal) -> None:
     recovery.confirm(partial(proposal.write, principal=PRINCIPAL), proposal, replace_key=True)
 
 
-def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = False) -> facts_pb2.KeyGrant:
+def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = False) -> records_pb2.KeyGrant:
     """Grants a controller a new key. Set `is_replacement` if the same commit revokes the controller."""
     public_key = child.next_signer().public_key
     grant = build_key_grant(

@@ -19,7 +19,7 @@ from federation.rules.authority import AutonomyPermission, WriteRoute
 from federation.state.deletions import VALUE_ASPECTS
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import plan_transfer
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
 from tests.simulation.history import Place, Tenure, WriteId, get_execution, identify
@@ -350,7 +350,7 @@ class Clients:
             return node_pb2.DesiredState(target_version=version)
         if aspect == "node_spec":
             return node_pb2.NodeSpec(display_name=version)
-        return facts_pb2.Existence(exists=self._world.happens(0.7), reason=version)
+        return records_pb2.Existence(exists=self._world.happens(0.7), reason=version)
 
 
 def _knows_last_write_wins(replica: Replica, domain: str) -> bool:

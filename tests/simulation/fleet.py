@@ -18,7 +18,7 @@ from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.signing_blocked import check_signing_key
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
 from tests.simulation import duties
 from tests.simulation.backups import Backups
@@ -442,7 +442,7 @@ class Fleet:
         if leader is None or not leader.alive:
             self.world.after(50, self._begin)
             return
-        genesis = facts_pb2.Genesis(
+        genesis = records_pb2.Genesis(
             domain=root.domain,
             authority=authority_pb2.AuthorityRecord(
                 domain=root.domain,
@@ -452,7 +452,7 @@ class Fleet:
                 since=[1],
                 controller=root.name,
             ),
-            key=facts_pb2.KeyGrant(
+            key=records_pb2.KeyGrant(
                 controller=root.name,
                 domain=root.domain,
                 key_id=root.signers[0].key_id,

@@ -17,7 +17,7 @@ from federation.events.aliases import find_alias
 from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import WriteId, identify
 from tests.simulation.world import InvariantViolated
@@ -107,7 +107,7 @@ def _require_reports(
     holder: Controller,
     commits: Iterable[event_pb2.Commit],
     accounted: set[WriteId],
-    reports: list[facts_pb2.DroppedEvents],
+    reports: list[records_pb2.DroppedEvents],
 ) -> set[WriteId]:
     """Returns the writes in `commits` that are not `accounted` for, all of which must be reported."""
     reported = set()
@@ -125,7 +125,7 @@ def _require_reports(
     return reported
 
 
-def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:
+def list_reports(fleet: Fleet) -> list[records_pb2.DroppedEvents]:
     """Returns the reports of dropped and voided events that the members show."""
     return [
         key.require(state)
@@ -135,7 +135,7 @@ def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:
     ]
 
 
-def is_reported(reports: Iterable[facts_pb2.DroppedEvents], domain: str, write: Write) -> bool:
+def is_reported(reports: Iterable[records_pb2.DroppedEvents], domain: str, write: Write) -> bool:
     """Returns whether a report names a write, or counts a write that has no request ID."""
     name = (write.subject, write.aspect, write.request_id or write.hlc)
     return any(

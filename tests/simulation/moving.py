@@ -30,7 +30,7 @@ from federation.writes.move_copies import find_incomplete_nodes, find_nodes_to_m
 from federation.writes.moves import MovePhase, MoveTrigger
 from federation.writes.placement import copy_late_writes, find_late_writes
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1 import node_pb2, policy_pb2
 from tests.simulation.world import InvariantViolated
@@ -166,7 +166,7 @@ class Moving:
         if world.happens(0.4):
             subject, is_deleted = world.chance.choice(POLICIES), world.happens(0.2)
             facts = {} if is_deleted else {POLICY: policy_pb2.PolicySpec(version=version)}
-            facts[EXISTENCE] = facts_pb2.Existence(exists=not is_deleted)
+            facts[EXISTENCE] = records_pb2.Existence(exists=not is_deleted)
         elif here and world.happens(0.7):
             subject = world.chance.choice(here)
             facts = {DESIRED_STATE: node_pb2.DesiredState(target_version=version)}
@@ -175,8 +175,8 @@ class Moving:
         else:
             self._nodes.append(subject := f"nodes/moved-{len(self._nodes)}")
             facts = {
-                EXISTENCE: facts_pb2.Existence(exists=True),
-                PLACEMENT: facts_pb2.Placement(domain=domain, epoch=1),
+                EXISTENCE: records_pb2.Existence(exists=True),
+                PLACEMENT: records_pb2.Placement(domain=domain, epoch=1),
                 DESIRED_STATE: node_pb2.DesiredState(target_version=version),
             }
         unconfirmed = not table.is_master_of_record(writer.name, domain)

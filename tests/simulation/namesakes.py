@@ -21,7 +21,7 @@ from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS
@@ -109,7 +109,7 @@ class Namesakes:
 
     def _delete(self, controller: Controller, proposal: Proposal) -> None:
         for domain in self._own_domains(controller, proposal.state):
-            gone = facts_pb2.Existence(exists=False)
+            gone = records_pb2.Existence(exists=False)
             proposal.write(domain, f"domains/{domain}", EXISTENCE, gone, principal=PRINCIPAL)
 
     def _create_node(self, controller: Controller, proposal: Proposal) -> None:
@@ -118,8 +118,8 @@ class Namesakes:
         if is_new and state.authority.get_path(domain) is not None:
             self._creators.add(controller.name)
             write = partial(proposal.write, domain, NODE, principal=PRINCIPAL)
-            write(EXISTENCE, facts_pb2.Existence(exists=True))
-            write(PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1))
+            write(EXISTENCE, records_pb2.Existence(exists=True))
+            write(PLACEMENT, records_pb2.Placement(domain=domain, epoch=1))
             write(NODE_SPEC, node_pb2.NodeSpec(display_name=controller.name))
             self._world.trace(f"{controller.name} creates {NODE}")
 

@@ -19,7 +19,7 @@ from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items, grant_key
@@ -260,7 +260,7 @@ def test_a_deletion_conflicts_with_an_update_that_its_writer_has_forgotten() -> 
     story.rename_node(zone, "forgotten")
     story.disconnect(zone)
     story.roll_back(zone)
-    story.submit(zone, lambda p: p.write(*key, facts_pb2.Existence(), principal=PRINCIPAL))
+    story.submit(zone, lambda p: p.write(*key, records_pb2.Existence(), principal=PRINCIPAL))
     story.recover()
 
     values = leader_of(story.root).state.siblings(key)
@@ -316,7 +316,7 @@ def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None
 def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() -> None:
     story = Story()
     root, home = story.root, story.region.domain
-    first = facts_pb2.Placement(domain=home, epoch=1)
+    first = records_pb2.Placement(domain=home, epoch=1)
     story.submit(root, lambda p: p.write(home, NODE, PLACEMENT, first, principal=PRINCIPAL))
     story.back_up(root)
     story.declare(root, "lab", root.domain)
@@ -332,7 +332,7 @@ def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() ->
 def test_concurrent_values_of_a_moved_node_stay_concurrent_when_they_are_reappended() -> None:
     story = Story()
     region, zone = story.region, story.zone
-    first = facts_pb2.Placement(domain=zone.domain, epoch=1)
+    first = records_pb2.Placement(domain=zone.domain, epoch=1)
     story.submit(zone, lambda p: p.write(zone.domain, NODE, PLACEMENT, first, principal=PRINCIPAL))
     story.disconnect(zone)
     story.rename_node(zone, "by the zone")
@@ -479,7 +479,7 @@ def test_a_zone_does_not_return_what_a_thief_has_signed_in_the_root_domain() -> 
 def test_a_stolen_region_cannot_disconnect_its_zone_with_an_id_collision() -> None:
     story = Story()
     root, region, zone = story.fleet.controllers
-    grant = facts_pb2.KeyGrant(controller=root.name, domain=zone.domain)
+    grant = records_pb2.KeyGrant(controller=root.name, domain=zone.domain)
     story.forge(region, root, Key(zone.domain, f"controllers/{root.name}", KEY_GRANT), grant)
     story.replace(root, region)
     story.rename_node(zone, "after the theft")
@@ -523,11 +523,11 @@ def test_an_invented_id_collision_ends_with_the_replacement(claim: str, air_gapp
     story.declare(zone, "rack", zone.domain)
     victim, link = (root, region) if claim in ("parent", "controller") else (zone, zone)
     if claim == "controller":
-        grant = facts_pb2.KeyGrant(controller=root.name, domain="rack")
+        grant = records_pb2.KeyGrant(controller=root.name, domain="rack")
         story.forge(region, victim, Key("rack", f"controllers/{root.name}", KEY_GRANT), grant)
     elif claim == "record":
         story.disconnect(zone)
-        collision = facts_pb2.NameCollision(given_up=True)
+        collision = records_pb2.NameCollision(given_up=True)
         story.forge(region, victim, collision_key(zone.domain, "domains/rack"), collision)
     else:
         record = authority_pb2.AuthorityRecord(domain="rack", parent=region.domain)

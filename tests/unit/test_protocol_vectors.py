@@ -24,7 +24,7 @@ from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
 
@@ -78,7 +78,7 @@ class Controller:
         receiver.commit(proposal)
 
 
-def begin_federation(root: Controller) -> facts_pb2.Genesis:
+def begin_federation(root: Controller) -> records_pb2.Genesis:
     genesis = create_genesis(ROOT_KEY, GLOBAL_KEY, root.identity.controller, GLOBAL)
     proposal = root.proposal(BEGIN_MS)
     proposal.write(GLOBAL, f"domains/{GLOBAL}", GENESIS, genesis, principal="controller:root")

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 import tomlkit
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Message, TopicPartition
 
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
 from tools.benchmarks.deployment import cpu_s, settle
@@ -281,7 +281,7 @@ def _build_agent_facts(domain: str, number: int) -> Iterator[Fact]:
         certificate_identity=f"spiffe://{TRUST_DOMAIN}/{REGION}/{domain}/node/{node}",
         encryption_key={"public_key": token_bytes(32), "signature": token_bytes(SIGNATURE_BYTES)},
     )
-    chain = facts_pb2.TrustChain(
+    chain = records_pb2.TrustChain(
         validate_time=now, fingerprint=key.certificate, issuer_domain=domain, serial_number=token_hex(16)
     )
     for subject, issuer in pairwise((node, domain, REGION, "root", "root")):

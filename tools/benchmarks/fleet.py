@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from controller.fleet.configuration_drift import compute_configuration_hash
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
 
 NODES_A_ZONE = 1_000
@@ -76,8 +76,8 @@ def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeFacts]:
         node = node_name(number)
         which, since_s = (chance.randrange(DECLARATIONS), now_s - chance.randrange(_HOUR_S, _LONGEST_AGO_S))
         bodies = {
-            "placement": facts_pb2.Placement(domain=node[:9], epoch=1),
-            "existence": facts_pb2.Existence(exists=True, time={"seconds": 1_700_000_000}),
+            "placement": records_pb2.Placement(domain=node[:9], epoch=1),
+            "existence": records_pb2.Existence(exists=True, time={"seconds": 1_700_000_000}),
             "node_spec": _spec(chance, number),
             "desired_state": declarations[which],
             "actual_state": _report(chance, reports[which][chance.choice(kinds)], since_s),

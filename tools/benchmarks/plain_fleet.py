@@ -12,7 +12,7 @@ from typing import Any
 from controller.fleet.twin.component_views import get_component_version
 from controller.readmodel.column_checkpoint import load_checkpoint
 from controller.readmodel.store.column_parts import read_column_parts
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from souverix.version_order import read_version
 from tools.benchmarks.fleet import NodeFacts, region_of
@@ -20,8 +20,8 @@ from tools.benchmarks.queries import PAGE_SIZE
 
 #: Content of each aspect's column.
 ASPECTS: dict[str, Any] = {
-    "placement": facts_pb2.Placement,
-    "existence": facts_pb2.Existence,
+    "placement": records_pb2.Placement,
+    "existence": records_pb2.Existence,
     "node_spec": node_pb2.NodeSpec,
     "desired_state": node_pb2.DesiredState,
     "actual_state": node_pb2.ActualState,

@@ -8,7 +8,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import OIDC_AUDIENCE
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import OidcAudience
+from souverix.internal.v1.records_pb2 import OidcAudience
 
 
 class AudiencePublisher(Reconciler[str]):

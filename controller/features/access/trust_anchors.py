@@ -15,7 +15,7 @@ from controller.pki.ca_files import read_ca_file, unpublished_file
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 
 
 async def publish_root_ca_if_missing(replica: Replica, journal: Journal) -> None:

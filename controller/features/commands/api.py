@@ -49,7 +49,7 @@ from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
 #: Sort rank of each delivery state for `failures_first`. Unlisted states are failures and have rank 0.
@@ -190,7 +190,7 @@ class CommandService(ServicePart):
                 raise WrongState(
                     f"cannot cancel {request.name}: the command has already finished", subject=request.name
                 )
-            cancel_request = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
+            cancel_request = records_pb2.CancelRequest(command_id=command_id, reason=request.reason)
             for domain in self._find_cancellable_domains(context, command_id):
                 key = Key(domain, request.name, COMMAND_CANCEL)
                 if context.proposal.winner(key) is None:

@@ -44,7 +44,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_values, format_value_event_name, get_recorded_win_reason
 from federation.state.state import FederationState
 from federation.writes.node_chains import get_next_epoch
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import conflict_pb2
 
 #: Greater than every timestamp. Subtracting from it sorts the newest first, in the ascending order that
@@ -309,7 +309,7 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
 
 
 def _build_value_message(
-    state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue
+    state_view: StateView, key: Key, recorded_value: records_pb2.RecordedValue
 ) -> conflict_pb2.ConflictValue:
     value = conflict_pb2.ConflictValue(
         principal=recorded_value.principal,
@@ -330,13 +330,13 @@ def _build_value_message(
     return value
 
 
-def _find_event(state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue) -> event_pb2.Event:
+def _find_event(state_view: StateView, key: Key, recorded_value: records_pb2.RecordedValue) -> event_pb2.Event:
     """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
     raw_events = (write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded_value))
     return event_pb2.Event.FromString(recorded_value.event or next(raw_events, b""))
 
 
-def _is_same_write(write: Write, recorded_value: facts_pb2.RecordedValue) -> bool:
+def _is_same_write(write: Write, recorded_value: records_pb2.RecordedValue) -> bool:
     event_id = (*write.origin, write.sequence)
     return event_id == (recorded_value.controller, recorded_value.incarnation, recorded_value.sequence)
 
@@ -362,8 +362,8 @@ def _check_etag(state_view: StateView, key: Key, expected_etag: str) -> None:
 
 
 def _select_value(
-    record: facts_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
-) -> facts_pb2.RecordedValue:
+    record: records_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
+) -> records_pb2.RecordedValue:
     matches = [
         value
         for value in record.siblings

@@ -57,7 +57,7 @@ from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.transfers import authority_key, plan_transfer, require_transferable, unknown_target_error
 from souverix.index_lag import record_index_lag, track_index_lag
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, reads_pb2
 
 #: Maximum depth of the domain tree. It allows for global, region, zone, cluster and tenant, plus spare levels. The
@@ -389,7 +389,7 @@ class DomainMethods(ServicePart):
             check_domain(context.proposal, domain)
             check_etag(request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}")
             now = timestamp(context.proposal.wall_ms)
-            tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
+            tombstone = records_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
             if record is not None and record.controller:
                 check_unused(self._replica, domain)

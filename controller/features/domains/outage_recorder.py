@@ -16,7 +16,7 @@ from controller.replica.retrying_commits import commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import CONTROLLER_OUTAGE
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: Seconds between heartbeats. etcd retains every revision until compaction, which amounts to 100 MB per year.
 HEARTBEAT_INTERVAL_S = 60.0
@@ -25,7 +25,7 @@ HEARTBEAT_INTERVAL_S = 60.0
 MIN_OUTAGE_MS = 120_000
 
 
-def outage_key(domain: str, controller: str) -> Key[facts_pb2.ControllerOutage]:
+def outage_key(domain: str, controller: str) -> Key[records_pb2.ControllerOutage]:
     """Returns the key under which a controller's outages are recorded."""
     return Key(domain, f"controllers/{controller}", CONTROLLER_OUTAGE)
 
@@ -42,7 +42,7 @@ class OutageRecorder:
         last_ms, now_ms = int(await heartbeat.load() or 0), wall_clock_ms()
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:
             identity = journal.identity
-            outage = facts_pb2.ControllerOutage(start_time=timestamp(last_ms), end_time=timestamp(now_ms))
+            outage = records_pb2.ControllerOutage(start_time=timestamp(last_ms), end_time=timestamp(now_ms))
             await commit(
                 journal,
                 lambda proposal: proposal.write(

@@ -31,7 +31,7 @@ from federation.events.chain import compute_key_id
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child
 from souverix.formatting import enum_field_name
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.certificates import certificate_identity, compute_certificate_key_hash, has_tls_key, parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.generations import get_generation, highest_generation, next_generation

@@ -26,7 +26,7 @@ from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
 from federation.state.applied import AppliedCommit
-from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.tpm.endorsement import ManufacturerCas
 from souverix.v1 import endorsement_pb2
 

@@ -20,7 +20,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, EXISTENCE, JOIN_TOKEN, ROLE_BINDING
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import fingerprint, parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import public_key_hash
@@ -102,11 +102,11 @@ class UserJoinHandler:
         binding = access_pb2.RoleBindingSpec(
             role=options_pb2.ROLE_FLEET_ADMIN, members=[member], reason=record.spec.reason
         )
-        write(_FIRST_BINDING, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+        write(_FIRST_BINDING, EXISTENCE, records_pb2.Existence(exists=True, time=now))
         write(_FIRST_BINDING, ROLE_BINDING, binding)
         if CERTIFICATE_AUTHORITY.read(proposal, domain, f"domains/{domain}") is None:
             certificates = [to_der(self._issuer.current_ca().certificate)]
-            ca_record = facts_pb2.CertificateAuthority(domain=domain, certificates=certificates)
+            ca_record = records_pb2.CertificateAuthority(domain=domain, certificates=certificates)
             write(f"domains/{domain}", CERTIFICATE_AUTHORITY, ca_record)
         audit = audit_pb2.AuditRecord(
             principal=record.create_principal,

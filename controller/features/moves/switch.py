@@ -13,8 +13,6 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
-
 from controller.config.moves import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
@@ -29,6 +27,7 @@ from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
 from federation.state.moves import COPIED_PHASES, find_due_switch, get_known_moves
 from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import new_tls_key, to_pem

@@ -35,7 +35,7 @@ from controller.rpc.writes import generate_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import DRIFT_WAIVER, EXISTENCE, NODE_SPEC
 from federation.writes.placement import common_ancestor
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2, node_pb2
 
 #: Maximum length of a waiver's field path, in bytes. Allows for long keys at the maximum document depth.
@@ -76,7 +76,7 @@ class NodeWrites(ServicePart):
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
             now = timestamp(context.proposal.wall_ms)
-            tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
+            tombstone = records_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(location.placement.domain, location.subject, EXISTENCE, tombstone)
 
         deletion = prepare_change(self._replica, request, caller, decide)

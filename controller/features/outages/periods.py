@@ -22,7 +22,7 @@ from typing import NamedTuple
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.identifiers import StreamId
 from federation.rules.streams import StreamState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: Sentinel time and offset for something that has not happened yet.
 NEVER = 1 << 62
@@ -34,14 +34,14 @@ END_TOLERANCE_MS = 5_000
 class LinkRecord(NamedTuple):
     """A link state recorded by one endpoint, with the offset and time of its local commit."""
 
-    link: facts_pb2.PeerLink
+    link: records_pb2.PeerLink
     offset: int
     arrival_ms: int
 
     @property
     def is_up(self) -> bool:
         """Whether the link is up after this record."""
-        return self.link.state != facts_pb2.PEER_LINK_STATE_DOWN
+        return self.link.state != records_pb2.PEER_LINK_STATE_DOWN
 
     @property
     def is_in_sync(self) -> bool:

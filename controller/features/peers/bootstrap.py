@@ -21,7 +21,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.writes.domains import DEFAULT_STRATEGY
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import audit_pb2, domain_pb2
 
 _log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ def _audit_rbac_disabled(proposal: Proposal, own_domain: str, principal: str) ->
     write_audit(proposal, record, domain=own_domain)
 
 
-def load_genesis(replica: Replica) -> facts_pb2.Genesis:
+def load_genesis(replica: Replica) -> records_pb2.Genesis:
     """Loads the configured genesis record. Raises `ConfigError` if it is unreadable or not valid for this
     controller.
     """
@@ -77,16 +77,16 @@ def load_genesis(replica: Replica) -> facts_pb2.Genesis:
     return genesis
 
 
-def _read_genesis(path: Path) -> facts_pb2.Genesis:
+def _read_genesis(path: Path) -> records_pb2.Genesis:
     try:
-        return facts_pb2.Genesis.FromString(path.read_bytes())
+        return records_pb2.Genesis.FromString(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"failed to read trust.genesis file {path}: {error.strerror}") from error
     except DecodeError as error:
         raise ConfigError(f"trust.genesis file {path} does not contain a valid genesis record") from error
 
 
-def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
+def _check_genesis(genesis: records_pb2.Genesis, replica: Replica) -> None:
     """Raises `ConfigError` if the genesis record does not match this controller's identity, key or root of trust."""
     config = replica.config
     identity = config.controller
@@ -116,7 +116,7 @@ async def _wait_for_own_authority(replica: Replica) -> None:
             await subscription.next(timeout_s=1.0)
 
 
-def _write_genesis(proposal: Proposal, genesis: facts_pb2.Genesis, principal: str) -> None:
+def _write_genesis(proposal: Proposal, genesis: records_pb2.Genesis, principal: str) -> None:
     domain = genesis.domain
     subject = f"domains/{domain}"
     proposal.write(domain, subject, GENESIS, genesis, principal=principal)
@@ -124,6 +124,6 @@ def _write_genesis(proposal: Proposal, genesis: facts_pb2.Genesis, principal: st
         kind=domain_pb2.DOMAIN_KIND_GLOBAL, display_name=domain, conflict_strategy=DEFAULT_STRATEGY
     )
     proposal.write(domain, subject, DOMAIN_SPEC, spec, principal=principal)
-    existence = facts_pb2.Existence(exists=True, reason="genesis")
+    existence = records_pb2.Existence(exists=True, reason="genesis")
     existence.time.FromMilliseconds(proposal.wall_ms)
     proposal.write(domain, subject, EXISTENCE, existence, principal=principal)

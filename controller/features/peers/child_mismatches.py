@@ -12,7 +12,7 @@ from controller.sync.verification import StateVerifier
 from federation.events.aspects import CHILD_VERIFICATION
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import ChildVerification
+from souverix.internal.v1.records_pb2 import ChildVerification
 
 #: Delay before a child is checked again. It limits the writes that a child can cause by changing its digests.
 RECHECK_S = 10.0

@@ -21,7 +21,7 @@ from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.services import ServicePart
 from controller.sync.links import Links
-from souverix.internal.v1.facts_pb2 import PeerLeader
+from souverix.internal.v1.records_pb2 import PeerLeader
 from souverix.v1 import controller_pb2
 
 

@@ -20,7 +20,7 @@ from federation.writes.key_change import (
     write_planned_genesis,
 )
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import Genesis
+from souverix.internal.v1.records_pb2 import Genesis
 from souverix.v1 import audit_pb2
 
 _SHARED_KEYS, _RETIREMENT = "shared-keys", "retirement"

@@ -15,7 +15,7 @@ from federation.events.aspects import CHILD_LEADER
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import PeerLeader
+from souverix.internal.v1.records_pb2 import PeerLeader
 
 
 def find_session_leader(links: Links, peer: str) -> PeerLeader | None:

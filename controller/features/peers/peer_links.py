@@ -30,7 +30,7 @@ from federation.events.aspects import CHILD_LEADER, EXISTENCE, PEER_LINK
 from federation.events.identifiers import Dot
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: Seconds between checks of the sync sessions. This is precise enough for all connectivity thresholds.
 POLL_INTERVAL_S = 1.0
@@ -180,7 +180,7 @@ class PeerLinkRecorder:
         # An earlier incarnation's link is confirmed anew, which also tells the peers that this incarnation is running.
         is_new = link is None or self._loaded_records[hop.far] is not None
         recorded_state = PeerLinkState.NEW if is_new else PeerLinkState.UP
-        if link is not None and link.state == facts_pb2.PEER_LINK_STATE_DOWN:
+        if link is not None and link.state == records_pb2.PEER_LINK_STATE_DOWN:
             recorded_state = PeerLinkState.DOWN
             last_contact_ms = max(last_contact_ms, link.last_heard_time.ToMilliseconds())
         last_contact_s = (
@@ -198,10 +198,10 @@ class PeerLinkRecorder:
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
         """Adds a link state record for each change to the proposed commit."""
         for hop, change in changes:
-            link = facts_pb2.PeerLink(
-                state=facts_pb2.PEER_LINK_STATE_UP
+            link = records_pb2.PeerLink(
+                state=records_pb2.PEER_LINK_STATE_UP
                 if change.state is PeerLinkState.UP
-                else facts_pb2.PEER_LINK_STATE_DOWN,
+                else records_pb2.PEER_LINK_STATE_DOWN,
                 reason=change.reason,
                 evidence=change.evidence,
                 time=timestamp(proposal.wall_ms),

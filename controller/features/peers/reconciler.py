@@ -33,7 +33,7 @@ from federation.writes.pending_records import (
 from federation.writes.proposal import Proposal
 from federation.writes.repair import iter_preempted, reappend_masked, reappend_preempted
 from federation.writes.transfers import authority_key, find_pending_completions, find_pending_releases, release_key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2
 
 #: Seconds between checks for clock-dependent work, which no commit triggers. An idle peer reports its clock twice per
@@ -137,7 +137,7 @@ class FederationReconciler(Reconciler[str]):
 
     # Timestamps in the future.
 
-    def _find_pending_caps(self) -> list[tuple[Key, facts_pb2.TimestampCap]]:
+    def _find_pending_caps(self) -> list[tuple[Key, records_pb2.TimestampCap]]:
         """Returns the records that must be written to cap event timestamps that lie in the future."""
         return find_pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 
@@ -250,7 +250,7 @@ def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
 
 
 def _iter_drop_audit_records(
-    state: FederationState, key: Key[facts_pb2.DroppedEvents], drop_record: facts_pb2.DroppedEvents
+    state: FederationState, key: Key[records_pb2.DroppedEvents], drop_record: records_pb2.DroppedEvents
 ) -> Iterator[audit_pb2.AuditRecord]:
     """Yields the audit entries for a changed record of dropped or voided events.
 
@@ -285,7 +285,7 @@ def _iter_drop_audit_records(
         )
 
 
-def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
+def _build_conflict_audit_record(record: records_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
     winner = next(
         (format_value_event_name(record.domain, record.aspect, value) for value in record.siblings if value.winner), ""
     )

@@ -7,8 +7,6 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from souverix.internal.v1.facts_pb2 import StreamSealed
-
 from controller.auth.caller import Caller
 from controller.features.domains.governance import write_retirement
 from controller.fleet import log_rollback, recovery
@@ -45,6 +43,7 @@ from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import build_revocation
 from federation.writes.transfers import authority_key
 from souverix.formatting import enum_field_name
+from souverix.internal.v1.records_pb2 import StreamSealed
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
 

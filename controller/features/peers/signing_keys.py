@@ -46,7 +46,7 @@ from federation.writes.stream_revocation import (
     require_downstream_domain,
 )
 from souverix.formats.bundle.root_chain import InvalidRootFile, read_genesis
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.errors import TrustError
 from souverix.v1 import signing_key_pb2
 
@@ -114,7 +114,7 @@ class SigningKeyService(ServicePart):
                 self._replica, controller, since_ms, cut_positions, is_visible
             )
         # A retry is answered from the stored revocation.
-        revocation = STREAM_SEALED.read(state, domain, subject) or facts_pb2.StreamSealed()
+        revocation = STREAM_SEALED.read(state, domain, subject) or records_pb2.StreamSealed()
         lacks_events = may_lack_events(state, controller, is_recovering=self._replica.is_recovering)
 
         def decide(context: WriteContext) -> None:

@@ -22,7 +22,7 @@ from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.restrictions import CHAIN_CONFLICT, STREAM_SEALED
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import controller_pb2
 
 #: Reasons that an operator may override by accepting the batch. They concern only the signing key, not the content.
@@ -63,7 +63,7 @@ class UnappliedBatchMethods(ServicePart):
             batch = _require_batch(self._state, request.name)
             _check_decision(batch, request.decision)
             stream = batch.stream
-            decision = facts_pb2.UnappliedBatchDecision(
+            decision = records_pb2.UnappliedBatchDecision(
                 controller=stream.controller,
                 domain=domain,
                 incarnation=stream.incarnation,

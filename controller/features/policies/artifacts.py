@@ -13,7 +13,7 @@ from federation.errors import InvalidField, InvalidWrite
 from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.v1.artifact_pb2 import Artifact
 
 #: Maximum number of hypothetical artifacts in a preview. Each of them is verified.

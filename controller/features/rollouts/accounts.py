@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from controller.features.rollouts.budget import Account, Ledger, allocate_slots
-from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutAccount, RolloutRun
 
 
 def rebalance_slots(

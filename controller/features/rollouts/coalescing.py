@@ -16,7 +16,7 @@ from controller.features.rollouts.counts import ACTIVE, IN_PROGRESS, count_nodes
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import get_effective_ms
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 
 #: Limits the progress that a domain sends to its children to two frames per second, until the maximum is reached.
 INTERVAL_PER_CHILD_MS: Final = 500

@@ -14,7 +14,6 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-from souverix.internal.v1.facts_pb2 import RolloutRun
 
 from controller.features.rollouts.accounts import has_slots
 from controller.features.rollouts.coalescing import find_write_time_ms
@@ -57,6 +56,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 #: The node aspects that affect rollout counts. When one changes, the node's row is refreshed before the next decision.

@@ -12,7 +12,6 @@ from functools import cache
 from typing import Final, NamedTuple
 
 import numpy as np
-from souverix.internal.v1.facts_pb2 import CanaryCandidate, WaveWait
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
 from controller.features.rollouts.groups import GroupLimits
@@ -38,6 +37,7 @@ from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
+from souverix.internal.v1.records_pb2 import CanaryCandidate, WaveWait
 from souverix.v1 import node_pb2
 
 #: The maximum number of steps that one decision starts. It applies separately to steps with and without a new slot.

@@ -31,7 +31,7 @@ from controller.features.rollouts.verdict import (
 )
 from controller.fleet.rollouts.strategy import disruption_budget
 from souverix.formatting import format_count
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 #: The maximum number of canaries stored in a run record. A new canary is picked only if all others are unavailable.

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from souverix.internal.v1.facts_pb2 import RolloutRun
-
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
@@ -15,6 +13,7 @@ from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions,
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 

@@ -12,8 +12,6 @@ from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
-from souverix.internal.v1.facts_pb2 import RolloutRun
-
 from controller.features.rollouts.accounts import (
     free_written_off,
     has_slots,
@@ -52,6 +50,7 @@ from controller.fleet.state_view import summarize_names
 from federation.events.identifiers import Origin
 from federation.state.name_collisions import find_domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 
 #: The maximum number of nodes or domains listed in a status message.

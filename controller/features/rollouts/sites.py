@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from souverix.internal.v1.facts_pb2 import RolloutRun
-
 from controller.features.rollouts.counts import count_nodes, sum_by_wave
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
@@ -21,6 +19,7 @@ from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.state_view import StateView, summarize_names
 from federation.state.name_collisions import is_hidden_by_collision
 from federation.state.state import FederationState
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1 import rollout_pb2
 

@@ -10,8 +10,6 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from souverix.internal.v1.facts_pb2 import RolloutRun
-
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import Rollout, describe_local_stops, read_rollout, read_run_record
@@ -28,6 +26,7 @@ from controller.fleet.state_view import StateView, get_authority_table, summariz
 from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"

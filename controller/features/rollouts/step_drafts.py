@@ -24,7 +24,7 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.redundancy_groups import GroupIndex
 from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
 #: The maximum number of policy steps per commit. It is small because drafting a commit blocks RPCs.
@@ -111,7 +111,7 @@ def start_job_steps(
         return
     links = (LINK_STATE.read(proposal, domain, f"nodes/{node_id}") for node_id in nodes)
     ttl_ms = get_step_limits(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
-    command = facts_pb2.CommandFact(
+    command = records_pb2.CommandRecord(
         command_id=command_id,
         action=job.spec.action,
         nodes=nodes,

@@ -16,7 +16,7 @@ from controller.fleet.assignment.record import find_step_in_progress, read_assig
 from controller.fleet.domain_rules import find_observe_only_domain
 from controller.fleet.state_view import StateView
 from controller.readmodel.redundancy_groups import GroupIndex
-from souverix.internal.v1.facts_pb2 import WaveWait
+from souverix.internal.v1.records_pb2 import WaveWait
 
 #: The maximum length of each string in a `WaveWait`. An example can contain a freeze's reason.
 MAX_EXAMPLE_LENGTH: Final = 400

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from cryptography import x509
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator, get_current_identity
@@ -45,6 +44,7 @@ from controller.rpc.writes import generate_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.state.retirement import find_retirement
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import (
     ca_domain_path,

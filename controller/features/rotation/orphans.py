@@ -15,7 +15,7 @@ from controller.features.rotation.status import report_key
 from controller.fleet.replacement import replace_cas
 from controller.fleet.trust import DomainTrust, read_domain_trust, withdraw_compromised
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.certificates import (
     certificate_identity,
     compute_certificate_key_hash,

@@ -20,11 +20,11 @@ from copy import deepcopy
 from typing import Final
 
 from cryptography import x509
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 from controller.fleet.state_view import timestamp
 from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust, withdraw_compromised
 from federation.errors import WrongState
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
 from souverix.trust.certificates import MAX_ROOTS, compute_certificate_key_hash, find_issuer, to_der
 from souverix.trust.root_ca_rotation import MAX_ROTATIONS

@@ -40,7 +40,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK, TRUST_REPORT
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import CertificateAuthority, TrustReport
+from souverix.internal.v1.records_pb2 import CertificateAuthority, TrustReport
 from souverix.pkcs11.keys import Pkcs11Key, ensure_ca_key, read_ca_key
 from souverix.trust.ca import IssuingCa, new_csr, verify_csr
 from souverix.trust.certificates import (

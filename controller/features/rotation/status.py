@@ -9,7 +9,7 @@ from controller.fleet.trust import DomainTrust
 from federation.events.aspects import TRUST_REPORT
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
-from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
+from souverix.internal.v1.records_pb2 import RotationProgress, TrustReport
 from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.errors import CertificateRejected

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from souverix.internal.v1.facts_pb2 import TrustChain
-
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.rotation.phases import outgoing_certificates
 from controller.features.rotation.users import UserTracker
@@ -23,6 +21,7 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
+from souverix.internal.v1.records_pb2 import TrustChain
 from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, parse_der
 from souverix.trust.root_ca_rotation import get_certificate_id, summarize_installed_trust
 from souverix.v1 import rotation_pb2

@@ -11,7 +11,6 @@ import contextlib
 from collections.abc import Iterator
 
 from google.protobuf.message import DecodeError
-from souverix.internal.v1.facts_pb2 import KnownUser, KnownUsers
 
 from controller.auth.identities import ClientIdentity
 from controller.eventlog.errors import LogError
@@ -19,6 +18,7 @@ from controller.eventlog.port import Leadership
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.internal.v1.records_pb2 import KnownUser, KnownUsers
 from souverix.trust.identity import Kind
 from souverix.trust.root_ca_rotation import truncate_installed_trust
 from souverix.v1.trust_pb2 import InstalledTrust

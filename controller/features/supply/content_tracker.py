@@ -18,7 +18,7 @@ from federation.events.identifiers import Key
 from federation.events.merge import Siblings, context_after
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import ArtifactContent
+from souverix.internal.v1.records_pb2 import ArtifactContent
 from souverix.v1.artifact_pb2 import ArtifactSpec
 
 #: Interval between checks for missing content, which can also arrive from another replica or in a bundle.

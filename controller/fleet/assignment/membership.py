@@ -35,7 +35,7 @@ from controller.fleet.state_view import StateView, committed_state, exists
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.writes.placement import can_repeat_arrival, find_lost_arrival, move_node, repeat_arrival, undo_move
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 
 @contextmanager
@@ -89,7 +89,7 @@ def pin_stable(node: AssignedNode, policies: Iterable[str]) -> None:
 
 def move_assigned_node(
     proposal: Proposal, subject: str, old_domain: str, new_domain: str, **options: Any
-) -> facts_pb2.Placement:
+) -> records_pb2.Placement:
     """Drafts a node's move from `old_domain` to `new_domain`, together with its new pins.
 
     See `move_node` for `options`, the return value and the exceptions.

@@ -42,7 +42,7 @@ _AUDITED_FIELDS: Final = {
     "NodeAttestation": "state",
     "AgentKey": "key_id certificate",
     "ReconnectIncident": "kind resolve_time",
-    "CommandFact": "action nodes expire_time override_constraints",
+    "CommandRecord": "action nodes expire_time override_constraints",
     "DomainMove": "parent successor phase open_writers",
     "RolloutDecisionLog": "approval stops resumes retries",
     "RolloutApproval": "approver strategy",

@@ -8,7 +8,7 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.state_view import timestamp
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2, lifecycle_pb2
 
 #: Steps that run on the node, if the node's owner has configured a program for them.
@@ -19,7 +19,7 @@ NODE_STEPS: Final = frozenset({
 
 def build_step_command(
     node: str, step: lifecycle_pb2.DecommissionStep, start_ms: int, controller: str, now_ms: int
-) -> facts_pb2.CommandFact:
+) -> records_pb2.CommandRecord:
     """Builds the command that asks a node to run a decommissioning step.
 
     The command ID is deterministic, so controllers that issue the same step create the same command.
@@ -31,7 +31,7 @@ def build_step_command(
         controller: The ID of the issuing controller.
         now_ms: The issue time, in milliseconds since the epoch.
     """
-    return facts_pb2.CommandFact(
+    return records_pb2.CommandRecord(
         command_id=derive_command_id(f"node:{node}", f"decommissioning {start_ms} {step}"),
         action=command_pb2.Action(complete_step=command_pb2.CompleteStep(step=step)),
         semantics=command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,

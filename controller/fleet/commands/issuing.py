@@ -10,7 +10,7 @@ from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
 from federation.writes.proposal import MAX_EVENT_BYTES
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
 #: Maximum size of an action. Every target stores the action in its ledger, and may be behind a very slow link.
@@ -58,7 +58,7 @@ def build_command_facts(
     now_ms: int,
     traceparent: str = "",
     wait_ms: Mapping[str, int] | None = None,
-) -> dict[str, facts_pb2.CommandFact]:
+) -> dict[str, records_pb2.CommandRecord]:
     """Validates a request and builds one command record per target domain.
 
     Args:
@@ -79,7 +79,7 @@ def build_command_facts(
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
     target_count = sum(map(len, nodes_by_domain.values()))
     facts = {
-        domain: facts_pb2.CommandFact(
+        domain: records_pb2.CommandRecord(
             command_id=command_id,
             action=request.action,
             semantics=request.semantics or command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,

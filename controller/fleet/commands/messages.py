@@ -25,7 +25,7 @@ from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.events.merge import compute_etag
 from souverix.agent.v1 import nodelink_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
 #: Maximum size of the output stored in a delivery event. Larger results belong in a report.
@@ -86,7 +86,7 @@ def get_delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
-def command_from_fact(domain: str, fact: facts_pb2.CommandFact, timestamp_ms: int) -> CommandForNodes:
+def command_from_fact(domain: str, fact: records_pb2.CommandRecord, timestamp_ms: int) -> CommandForNodes:
     """Converts a domain's command record to the form that the deliverer uses."""
     semantics = (
         Semantics.AT_MOST_ONCE
@@ -186,7 +186,7 @@ _STATES_BY_NAME = {state.name: cast("command_pb2.DeliveryState", state.value) fo
 
 def iter_command_facts(
     state_view: StateView, command_id: str, also_in: Iterable[str] = ()
-) -> Iterator[tuple[str, Write[facts_pb2.CommandFact]]]:
+) -> Iterator[tuple[str, Write[records_pb2.CommandRecord]]]:
     """Yields (domain, write) for every locally known record of a command.
 
     `also_in` lists additional domains to search, in which the command is proposed but not yet committed.

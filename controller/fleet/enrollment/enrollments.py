@@ -28,7 +28,7 @@ from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2, tpm_pb2
 
@@ -54,7 +54,7 @@ _TPM_ID = re.compile(f"tpm-[0-9a-f]{{{_TPM_ID_DIGITS}}}")
 
 KINDS = {enrollment_pb2.ENROLLMENT_KIND_NODE: Kind.NODE, enrollment_pb2.ENROLLMENT_KIND_RELAY: Kind.RELAY}
 
-Record = facts_pb2.EnrollmentRecord
+Record = records_pb2.EnrollmentRecord
 
 
 class ApprovalQueue(NamedTuple):

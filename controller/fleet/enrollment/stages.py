@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import enrollment_pb2
 
@@ -60,7 +60,7 @@ def advance_stage(stage: EnrollmentStage, step: EnrollmentStep) -> EnrollmentSta
     return transition.to if transition is not None else None
 
 
-def evaluate_stage(record: facts_pb2.EnrollmentRecord, now_ms: int) -> EnrollmentStage:
+def evaluate_stage(record: records_pb2.EnrollmentRecord, now_ms: int) -> EnrollmentStage:
     """Returns an enrollment's stage at `now_ms`, taking expiry into account."""
     stage = EnrollmentStage(record.stage)
     if now_ms >= record.expire_time.ToMilliseconds():

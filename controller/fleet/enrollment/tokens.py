@@ -17,7 +17,7 @@ from controller.fleet.state_view import StateView, get_resource_name, timestamp
 from controller.fleet.trust import was_compromised_at
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
 
 #: The collection name in token subjects and resource names.
@@ -46,7 +46,7 @@ _TOKEN_PATTERN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64
 #: Also matches a token that an error message has truncated.
 _QUOTED_SECRET = re.compile(r"(\.[a-z0-9-]{1,63}\.)[0-9a-f]{16,}")
 
-Record = facts_pb2.JoinTokenRecord
+Record = records_pb2.JoinTokenRecord
 
 
 class PresentedToken(NamedTuple):

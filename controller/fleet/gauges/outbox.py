@@ -12,8 +12,6 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-from souverix.internal.v1.facts_pb2 import LimitAck
-
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.gauges.changes import has_same_state, is_repetition
 from controller.fleet.gauges.thresholds import (
@@ -35,6 +33,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
+from souverix.internal.v1.records_pb2 import LimitAck
 from souverix.v1.node_pb2 import ActualState
 
 #: Time between slots. The reports of one slot share a commit and a sync frame, which cost far more than a report.

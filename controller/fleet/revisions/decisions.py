@@ -18,12 +18,11 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from souverix.internal.v1.facts_pb2 import RolloutRun
-
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, optional_ms, timestamp
 from federation.events.aspects import ROLLOUT_DECISION_LOG
 from federation.events.identifiers import Aspect, Key
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.internal.v1.revisions_pb2 import RolloutApproval, RolloutDecisionLog, RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 

@@ -6,8 +6,6 @@ import hashlib
 from functools import partial
 from typing import Final
 
-from souverix.internal.v1.facts_pb2 import Existence
-
 from controller.fleet.domain_rules import find_approval_domain, path_to
 from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import (
@@ -24,6 +22,7 @@ from controller.fleet.state_view import StateView, committed_state, exists, time
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
 from federation.writes.proposal import Proposal
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 

@@ -16,7 +16,7 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from controller.fleet.trust import read_domain_trust, resolve_issuer_chain
 from federation.events.aspects import AGENT_KEY, NODE_SPEC, REVOCATION
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.errors import CertificateRejected, NameInvalid
 from souverix.trust.identity import Identity, Kind
@@ -62,7 +62,7 @@ def build_node_revocation(
 
 
 def get_node_certificate_issuer(
-    state_view: StateView, domain: str, subject: str, chain: facts_pb2.TrustChain | None
+    state_view: StateView, domain: str, subject: str, chain: records_pb2.TrustChain | None
 ) -> str:
     """Returns the issuer of a node's latest certificate as "{domain}/{CA key hash}".
 
@@ -77,7 +77,7 @@ def get_node_certificate_issuer(
 
 
 def is_node_revoked(
-    state_view: StateView, issuer_domain: str, subject: str, chain: facts_pb2.TrustChain | None
+    state_view: StateView, issuer_domain: str, subject: str, chain: records_pb2.TrustChain | None
 ) -> bool:
     """Returns whether a node's identity, its latest certificate, or a predecessor of that certificate is revoked.
 
@@ -91,7 +91,7 @@ def is_node_revoked(
     """
     if not any(committed_state(state_view).iter_subjects(issuer_domain, COLLECTION)):
         return False
-    chain = chain or facts_pb2.TrustChain()
+    chain = chain or records_pb2.TrustChain()
     revocation_subjects = [
         *(target for _, target in CertificateRef(issuer_domain, chain.fingerprint, chain.serial_number).keys),
         *(fingerprint_subject(digest.hex()) for digest in chain.renewed_from[:MAX_RENEWED_FROM]),

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from souverix.internal.v1.facts_pb2 import RolloutRun
-
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
@@ -15,6 +13,7 @@ from controller.fleet.rollouts.gates import describe_changed_release
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from federation.events.aspects import ROLLOUT_RUN
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 
 #: Maps each resource collection that has rollouts to the collection that stores its run records.
 RUN_COLLECTIONS: Final = {"policies": "runs", "jobs": "jobruns"}

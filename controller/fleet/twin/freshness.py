@@ -53,7 +53,7 @@ from federation.events.identifiers import Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
 from federation.sync.replay import ReplayProgress
-from souverix.internal.v1 import bundle_pb2, facts_pb2
+from souverix.internal.v1 import bundle_pb2, records_pb2
 from souverix.v1 import data_policy_pb2
 
 
@@ -572,7 +572,7 @@ class Freshness:
             link = recorded_link(self._historical_state or self._state, hop)
             if (schedule := parse_link_schedule(link)) is not None:
                 schedules.append(schedule)
-            elif link.state != facts_pb2.PEER_LINK_STATE_UP or self._is_direct_link_down(hop):
+            elif link.state != records_pb2.PEER_LINK_STATE_UP or self._is_direct_link_down(hop):
                 return ()
         return schedules
 

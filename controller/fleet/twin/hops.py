@@ -14,7 +14,7 @@ from controller.fleet.state_view import StateView, arrived_ms, committed_state, 
 from federation.events.aspects import CHILD_VERIFICATION, PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2
 
 #: Sync modes in which a link is expected to stay up.
@@ -94,20 +94,20 @@ def estimate_air_gap_delay_ms(table: AuthorityTable, own_domain: str, domain: st
     )
 
 
-def get_link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
+def get_link_key(hop: Hop) -> Key[records_pb2.PeerLink]:
     """Returns the key under which the nearer controller records a hop's state."""
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)
 
 
-def recorded_link(state_view: StateView, hop: Hop) -> facts_pb2.PeerLink:
+def recorded_link(state_view: StateView, hop: Hop) -> records_pb2.PeerLink:
     """Returns the nearer controller's record of a hop, or an empty message if there is none."""
     write = state_view.winner(get_link_key(hop))
     if write is None or write.origin.controller != hop.near:
-        return facts_pb2.PeerLink()
+        return records_pb2.PeerLink()
     return write.body()
 
 
-def get_mismatch_key(hop: Hop) -> Key[facts_pb2.ChildVerification]:
+def get_mismatch_key(hop: Hop) -> Key[records_pb2.ChildVerification]:
     """Returns the key under which the parent `hop.near` records a state mismatch with its child."""
     return Key(hop.domain, f"controllers/{hop.far}", CHILD_VERIFICATION)
 
@@ -120,7 +120,7 @@ def has_recorded_mismatch(state_view: StateView, hop: Hop) -> bool:
     )
 
 
-def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
+def parse_link_schedule(link: records_pb2.PeerLink) -> Schedule | None:
     """Returns the schedule of a link that is closed until its next periodic sync, or None for any other link."""
     if not link.HasField("next_sync_time"):
         return None
@@ -140,7 +140,7 @@ def get_recorded_down_since_ms(state_view: StateView, hop: Hop, up_before_ms: fl
         return None
     link = write.body()
     received_ms = arrived_ms(state_view, key, write)
-    if link.state != facts_pb2.PEER_LINK_STATE_DOWN and (received_ms or 0) <= up_before_ms:
+    if link.state != records_pb2.PEER_LINK_STATE_DOWN and (received_ms or 0) <= up_before_ms:
         return None
     silence_ms = link.time.ToMilliseconds() - link.last_heard_time.ToMilliseconds()
     bounds: list[int] = [

@@ -63,7 +63,7 @@ from federation.events.invalid_values import MAX_DURATION_SECONDS
 from federation.events.merge import Siblings
 from federation.state.state import FederationState
 from federation.state.table import Aspects
-from souverix.internal.v1 import aspect_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, records_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2
 
 #: How long dropped reports stay in the attention queue, so that an operator sees them the next day. The counts then
@@ -125,7 +125,7 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     write = winners.get(NODE_SBOM)
     if write is None:
         return
-    lineage: facts_pb2.NodeSbom = write.body()
+    lineage: records_pb2.NodeSbom = write.body()
     for version in (*lineage.versions, *lineage.releases):
         node.trust.sbom_lineage.add(
             component=version.component or node.id, version=version.software_version, sbom_hash=version.digest

@@ -16,7 +16,7 @@ from controller.fleet.twin.progress import is_revoked
 from federation.events.aspects import PEER_LINK, STREAM_SEALED, TIMESTAMP_CAP
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 
 class Route(NamedTuple):
@@ -87,7 +87,7 @@ class Routes(dict[str, Route]):
         for hop in hops[1:]:
             key = get_link_key(hop)
             write = state.winner(key)
-            if write is None or recorded_link(state, hop).state != facts_pb2.PEER_LINK_STATE_UP:
+            if write is None or recorded_link(state, hop).state != records_pb2.PEER_LINK_STATE_UP:
                 return None
             since_ms = max(since_ms, arrived_ms(state, key, write) or 0)
         return since_ms

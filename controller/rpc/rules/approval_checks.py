@@ -16,7 +16,7 @@ from controller.fleet.supply.release_index import matches_version
 from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, node_pb2
 
 
@@ -38,7 +38,7 @@ def check_node(change: RecordChange) -> None:
         _require_software_unchanged(change, domain, approval_domain)
 
 
-def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
+def check_move(change: RecordChange[records_pb2.Placement]) -> None:
     """Rejects a node move that would bypass an approval requirement.
 
     Raises `AccessDenied` if the node leaves a domain that requires approval and the caller is not a domain-admin there.

@@ -26,7 +26,7 @@ from controller.rpc.rules.checks import differs_except
 from controller.rpc.rules.revision_checks import history_before
 from federation.events import aspects
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import access_pb2, attestation_pb2, command_pb2, lifecycle_pb2, node_pb2, policy_pb2
 
 #: A function that returns the autonomy flags required for a change.
@@ -123,7 +123,7 @@ def _flags_for_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> Perm
     return () if only_revokes else POLICIES
 
 
-def _flags_for_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> Permissions:
+def _flags_for_join_token(change: RecordChange[records_pb2.JoinTokenRecord]) -> Permissions:
     """Returns the autonomy flags required to write a join token.
 
     A flag is required only to create a token that presets node attributes.

@@ -18,7 +18,7 @@ from controller.replica.node_rules import require_node
 from controller.rpc.rules.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import access_pb2, artifact_pb2, domain_pb2, graph_pb2, lifecycle_pb2
 
 #: Stages from which no transition leads back into service.
@@ -93,7 +93,7 @@ def differs_except(field: str, change: RecordChange) -> bool:
     return old != new
 
 
-def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
+def check_move(change: RecordChange[records_pb2.Placement]) -> None:
     """Requires the operator role in both the source and the target domain of a move.
 
     Raises `AccessDenied`, `NotFound`.

@@ -15,7 +15,7 @@ from controller.fleet.desired.change_rules import ConstraintLevel, check_levels,
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView
 from controller.rpc.rules.change import RecordChange
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 #: The role required to override a domain's freezes.
 OVERRIDING_ROLE = Role.OPERATOR
@@ -23,7 +23,7 @@ OVERRIDING_ROLE = Role.OPERATOR
 _OVERRIDE_ACTION = "overriding a freeze that does not allow local emergency overrides"
 
 
-def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
+def check_command(change: RecordChange[records_pb2.CommandRecord]) -> None:
     """Rejects an emergency command if the caller may not override an active freeze. Raises `AccessDenied`."""
     command = change.new_value
     if command.override_constraints and changes_node(command.action):
@@ -46,7 +46,7 @@ def authorize_exception(state_view: StateView, authorizer: Authorizer, caller: C
     return freeze_domain
 
 
-def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
+def check_move(change: RecordChange[records_pb2.Placement]) -> None:
     """Requires the operator role in a frozen domain to move a node out of it. Raises `AccessDenied`."""
     if change.new_value.domain == change.key.domain:
         return

@@ -48,7 +48,7 @@ from controller.rpc.rules.change import RecordChange
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, command_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2
 
 #: A node's (domain, subject).
@@ -81,7 +81,7 @@ def check_node_spec(change: RecordChange[node_pb2.NodeSpec]) -> None:
         _check_node(change, domain, domain)
 
 
-def check_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> None:
+def check_join_token(change: RecordChange[records_pb2.JoinTokenRecord]) -> None:
     """Checks that the caller may create the nodes that a new join token would enroll."""
     if change.old is None and change.new_value.spec.HasField("node_spec"):
         _check_future_node(change, change.new_value.spec.node_spec)
@@ -115,14 +115,14 @@ def check_desired_state(change: RecordChange[node_pb2.DesiredState]) -> None:
         _check_node(change, None if change.former_placement is None else domain, domain)
 
 
-def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
+def check_move(change: RecordChange[records_pb2.Placement]) -> None:
     """Checks a node move, because different policies apply in the target domain."""
     placement = change.former_placement
     if placement is not None and placement.domain != change.new_value.domain:
         _check_node(change, placement.domain, change.new_value.domain)
 
 
-def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
+def check_command(change: RecordChange[records_pb2.CommandRecord]) -> None:
     """Rejects a command whose configuration contradicts an enforced policy."""
     if change.new_value.action.HasField("apply_config"):
         nodes = [(change.key.domain, f"nodes/{node}") for node in change.new_value.nodes]

@@ -10,7 +10,7 @@ from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.content_use import find_release_use
 from federation.errors import WrongState
 from federation.events.aspects import RELEASE_CLAIM
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1.artifact_pb2 import ArtifactSpec
 
 _IMMUTABILITY_HINT = "releases are immutable; use a different version for this artifact"
@@ -93,7 +93,7 @@ def _record_claim(change: RecordChange, spec: ArtifactSpec) -> None:
     """Binds the artifact's version to its digest, unless the version is already bound in this domain."""
     domain, subject = change.key.domain, claim_subject(spec.component, spec.version)
     if RELEASE_CLAIM.read(change.after, domain, subject) is None:
-        claim = facts_pb2.ReleaseClaim(
+        claim = records_pb2.ReleaseClaim(
             component=spec.component,
             version=spec.version,
             digest=spec.digest,

@@ -13,7 +13,7 @@ from federation.state.lockout import VOIDED_REVOCATION_ADVICE
 from federation.state.state import FederationState
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
-from souverix.internal.v1.facts_pb2 import Genesis
+from souverix.internal.v1.records_pb2 import Genesis
 
 
 async def open_bundle(file: BinaryIO, state: FederationState, parent: ParentSection | None) -> BundleReader:

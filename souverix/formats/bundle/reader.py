@@ -38,7 +38,7 @@ from souverix.formats.bundle.layout import (
     VERSION,
     encode_for_signing,
 )
-from souverix.internal.v1 import bundle_pb2, facts_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2, records_pb2, sync_pb2
 from souverix.trust.keys import Ed25519Verifier
 
 HASH_BYTES = 32
@@ -138,7 +138,7 @@ class UnverifiedBundle:
         self._signed_manifest, self._manifest = _parse_manifest(_read_signed_manifest(file))
 
     @property
-    def genesis(self) -> facts_pb2.Genesis | None:
+    def genesis(self) -> records_pb2.Genesis | None:
         """The genesis that the manifest presents for a key of the root controller, or None. It is not verified."""
         return self._manifest.genesis if self._manifest.HasField("genesis") else None
 

@@ -16,7 +16,7 @@ from federation.rules.root_key_rotation import (
     root_keys_in_chain,
     sign_rotation,
 )
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
 
@@ -64,12 +64,12 @@ def root_keys(chain: Sequence[signing_key_pb2.RootKeyRotation]) -> list[str]:
     return [root.hex() for root in root_keys_in_chain(chain)]
 
 
-def read_genesis(data: bytes) -> facts_pb2.Genesis:
+def read_genesis(data: bytes) -> records_pb2.Genesis:
     """Parses a bootstrap record (genesis). The signature is not verified. Raises `InvalidRootFile`."""
     if len(data) > MAX_GENESIS_BYTES:
         raise InvalidRootFile(f"the file is too large to be a genesis record ({len(data)} bytes)")
     try:
-        genesis = facts_pb2.Genesis.FromString(data)
+        genesis = records_pb2.Genesis.FromString(data)
     except DecodeError as error:
         raise InvalidRootFile("the file is not a genesis record") from error
     if not genesis.signature:
@@ -79,7 +79,7 @@ def read_genesis(data: bytes) -> facts_pb2.Genesis:
 
 def extend_chain(
     rotations: Sequence[signing_key_pb2.RootKeyRotation],
-    genesis: facts_pb2.Genesis,
+    genesis: records_pb2.Genesis,
     old_key: Ed25519PrivateKey,
     new_key: Ed25519PrivateKey,
 ) -> signing_key_pb2.RootChain:

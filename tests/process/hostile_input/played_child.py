@@ -15,7 +15,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.codec import ASPECTS
 from federation.sync.handshake import VERSIONS
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import MemoryController
 from tests.sync_frames import Unpacker
@@ -104,7 +104,7 @@ class Forger:
         spec = policy_pb2.PolicySpec(version="forged")
 
         def decide(proposal: Proposal) -> None:
-            for aspect, body in (("existence", facts_pb2.Existence(exists=True)), ("policy", spec)):
+            for aspect, body in (("existence", records_pb2.Existence(exists=True)), ("policy", spec)):
                 proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:forger", **claims)
 
         self._memory.submit(decide)

@@ -24,7 +24,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.formatting import enum_field_name
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 from tests.simulation.rollouts.model import (
     CANARY,
     ROOT,

@@ -27,7 +27,7 @@ from federation.events.aspects import ARTIFACT, AUTHORITY, DESIRED_STATE, DOMAIN
 from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, authority_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.simulation.rollouts.model import (
     CANARY,
@@ -190,7 +190,7 @@ class Users:
                     digest=f"sha256:{index:064}",
                     irreversible_reason="new schema",
                 )
-                context.write(ROOT, f"artifacts/{name}", EXISTENCE, facts_pb2.Existence(exists=True))
+                context.write(ROOT, f"artifacts/{name}", EXISTENCE, records_pb2.Existence(exists=True))
                 context.write(ROOT, f"artifacts/{name}", ARTIFACT, spec)
 
         self._submit(ROOT, write)
@@ -331,7 +331,7 @@ class Users:
 
         def write(context: WriteContext) -> None:
             if not exists(context.proposal, domain, subject):
-                existence = facts_pb2.Existence(exists=True, time=timestamp(context.proposal.wall_ms))
+                existence = records_pb2.Existence(exists=True, time=timestamp(context.proposal.wall_ms))
                 context.write(domain, subject, EXISTENCE, existence)
                 context.write(domain, subject, JOB, spec)
 

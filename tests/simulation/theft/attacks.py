@@ -13,7 +13,7 @@ from federation.events.merge import context_after
 from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import Controller
 from tests.simulation.keys import signer_of
@@ -116,7 +116,7 @@ class Thief:
 
     def _claim_node(self, proposal: Proposal) -> None:
         key = Key(self._host.domain, MOVED_NODE, aspects.PLACEMENT)
-        placement = facts_pb2.Placement(domain=key.domain, epoch=self._world.chance.choice((FAR_AHEAD, LAST_EPOCH)))
+        placement = records_pb2.Placement(domain=key.domain, epoch=self._world.chance.choice((FAR_AHEAD, LAST_EPOCH)))
         if (move := key.read(proposal)) and self._world.happens(0.5):
             placement.moved_from_domain, placement.chain_id = move.domain, move.chain_id
         self._write(proposal, key, placement)
@@ -124,7 +124,7 @@ class Thief:
     def _grant_last_generation(self, proposal: Proposal) -> None:
         """Tries to use up the stolen controller's generations, with a grant in a descendant's domain."""
         name, signer = self._host.name, signer_of("thief")
-        grant = facts_pb2.KeyGrant(
+        grant = records_pb2.KeyGrant(
             controller=name,
             domain=self._world.chance.choice(self._insiders[1:]).domain,
             key_id=signer.key_id,
@@ -140,7 +140,7 @@ class Thief:
             revocation = decide_revocation(proposal.state, name, domain, "by the thief", is_recovering=False)
             self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation)
         elif self._world.happens(0.5):
-            revocation = facts_pb2.StreamSealed(
+            revocation = records_pb2.StreamSealed(
                 controller=name, domain=domain, incarnation=LAST_INCARNATION, reason="by the thief"
             )
             self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation)

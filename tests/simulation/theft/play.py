@@ -24,7 +24,7 @@ from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import get_genesis_key, is_genesis_pending, write_genesis_step
 from federation.writes.stream_revocation import build_key_grant, build_revocation, decide_revocation
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import policy_pb2
 from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items
@@ -233,8 +233,8 @@ class _Story:
     def _create_node(self, proposal: Proposal) -> None:
         domain = self._victim.domain
         write = partial(proposal.write, domain, MOVED_NODE, principal=PRINCIPAL)
-        write(aspects.EXISTENCE, facts_pb2.Existence(exists=True))
-        write(aspects.PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1))
+        write(aspects.EXISTENCE, records_pb2.Existence(exists=True))
+        write(aspects.PLACEMENT, records_pb2.Placement(domain=domain, epoch=1))
         move_node(proposal, MOVED_NODE, domain, self._node_home, principal=PRINCIPAL)
 
     def _is_revoked(self, state: FederationState) -> bool:

@@ -12,7 +12,7 @@ from federation.events.aspects import RUN_DECISION
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import audit_pb2, controller_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
@@ -55,7 +55,7 @@ async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event
 
 
 async def decide(root: Controller, run: event_pb2.Run, decision: controller_pb2.BatchDecision) -> None:
-    body = facts_pb2.UnappliedBatchDecision(
+    body = records_pb2.UnappliedBatchDecision(
         controller=run.stream.controller,
         domain=run.stream.domain,
         incarnation=run.stream.incarnation,

@@ -27,7 +27,7 @@ from federation.rules.restrictions import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
@@ -273,8 +273,8 @@ class Controller:
 
         def decide(proposal: Proposal) -> None:
             facts: dict[Aspect, Any] = {
-                EXISTENCE: facts_pb2.Existence(exists=True),
-                PLACEMENT: facts_pb2.Placement(domain=domain, epoch=epoch),
+                EXISTENCE: records_pb2.Existence(exists=True),
+                PLACEMENT: records_pb2.Placement(domain=domain, epoch=epoch),
                 NODE_SPEC: node_pb2.NodeSpec(),
             }
             for aspect, body in facts.items():
@@ -315,7 +315,7 @@ class Controller:
         """Declares which of its `certificates` is the certificate authority of a domain."""
         assert self.certificates is not None
         known = to_der(self.certificates.authorities[domain].certificate)
-        fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[known])
+        fact = records_pb2.CertificateAuthority(domain=domain, certificates=[known])
         await self.write(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY), fact, "user:test")
 
     async def receive_from(self, other: Controller) -> None:

@@ -7,8 +7,8 @@ from federation.state.moves import get_known_moves
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes
 from federation.writes.moves import MovePhase
-from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
+from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1.node_pb2 import ActualState
 from tests.components import running_app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

@@ -10,7 +10,7 @@ from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -95,7 +95,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
 def decide(
     by: MemoryController, run: event_pb2.Run, decision_: controller_pb2.BatchDecision, **changes: object
 ) -> None:
-    decision = facts_pb2.UnappliedBatchDecision(
+    decision = records_pb2.UnappliedBatchDecision(
         controller=run.stream.controller,
         domain=run.stream.domain,
         incarnation=run.stream.incarnation,

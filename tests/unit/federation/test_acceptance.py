@@ -9,7 +9,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
@@ -124,7 +124,7 @@ def test_run_with_a_forged_seal_is_quarantined(root: MemoryController, region: M
 def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> None:
     keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
     key = Ed25519Signer.generate()
-    keys.add_grant(facts_pb2.KeyGrant(controller="c", domain="d", key_id="0" * 16, public_key=key.public_key))
+    keys.add_grant(records_pb2.KeyGrant(controller="c", domain="d", key_id="0" * 16, public_key=key.public_key))
     assert not keys.has_key("c", "0" * 16)
     assert keys.find_domain("c") is None
 
@@ -166,7 +166,7 @@ def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     other = controller_below(root, "region-b-control", "region-b")
     namesake = MemoryController(region.name, "region-b", root.root_signer)
     for controller in (namesake, region):
-        grant = facts_pb2.KeyGrant(
+        grant = records_pb2.KeyGrant(
             controller=region.name,
             domain="cell-b",
             key_id=controller.signer.key_id,
@@ -199,7 +199,7 @@ def test_controller_cannot_grant_itself(root: MemoryController, region: MemoryCo
 
 
 def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
-    fact = facts_pb2.CertificateAuthority(domain=domain)
+    fact = records_pb2.CertificateAuthority(domain=domain)
     writer.submit(lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="x"))
     return last_run(writer)
 
@@ -283,7 +283,7 @@ def test_ordinary_write_under_an_unknown_term_is_accepted_and_ranks_lowest(
 
 
 def timestamp_cap_run(writer: MemoryController, domain: str, **fields: object) -> event_pb2.Run:
-    record = facts_pb2.TimestampCap(
+    record = records_pb2.TimestampCap(
         controller="edge-a1-control",
         incarnation="1",
         lane=int(Lane.STATE),
@@ -320,7 +320,7 @@ def test_timestamp_cap_without_a_valid_lane_is_harmless(
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     assert zone.state.authority.get_path("edge-a1") is not None
     root.receive_from(region)
-    record = facts_pb2.TimestampCap(controller=zone.name, incarnation="1", lane=lane)
+    record = records_pb2.TimestampCap(controller=zone.name, incarnation="1", lane=lane)
     body = event_pb2.Event(subject="timestamp-caps/x", timestamp_cap=record)
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     write = root.state.decoder.decode(stream, 9, body.SerializeToString())

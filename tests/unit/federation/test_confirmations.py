@@ -11,7 +11,7 @@ from federation.events.aspects import CONFIRMATION
 from federation.events.identifiers import Key
 from federation.writes.pending_records import pending_confirmations
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
@@ -77,6 +77,6 @@ def test_confirmation_can_arrive_before_the_write(pair: tuple[MemoryController, 
 
 def test_confirmation_for_an_invalid_lane_is_ignored(pair: tuple[MemoryController, MemoryController]) -> None:
     _, zone = pair
-    body = facts_pb2.Confirmation(controller="x", incarnation="1", lane=99, sequence=1)
+    body = records_pb2.Confirmation(controller="x", incarnation="1", lane=99, sequence=1)
     zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", CONFIRMATION, body, principal="x"))
     assert not zone.state.confirmations.confirmed_sequences

@@ -20,7 +20,7 @@ from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.pending_records import write_confirmations
 from federation.writes.stream_revocation import last_valid_position
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import domain_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
@@ -64,7 +64,7 @@ def pair() -> Pair:
 
 def put(controller: MemoryController, *, exists: bool) -> None:
     """Creates or deletes the policy, in the master's place if the controller is not the zone's."""
-    body, in_place = facts_pb2.Existence(exists=exists), controller.identity.domain != ZONE
+    body, in_place = records_pb2.Existence(exists=exists), controller.identity.domain != ZONE
     controller.submit(lambda p: p.write(*EXISTENCE, body, principal="user:a", unconfirmed=in_place))
 
 
@@ -104,7 +104,7 @@ def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(pair: 
     root.write_policy(ZONE, "v2")
     if deleted_by == "new master":
         zone.write_policy(ZONE, "v3")
-        root.submit(lambda p: p.write(*EXISTENCE, facts_pb2.Existence(), principal="user:a"))
+        root.submit(lambda p: p.write(*EXISTENCE, records_pb2.Existence(), principal="user:a"))
     else:
         put(zone, exists=False)
     root.submit(write_confirmations)
@@ -173,7 +173,7 @@ def created(pair: Pair, key: Key) -> Key:
     """Creates a resource that both know, and returns the key of its existence."""
     root, zone = pair
     existence = Key(*key[:2], aspects.EXISTENCE)
-    write(zone, existence, facts_pb2.Existence(exists=True))
+    write(zone, existence, records_pb2.Existence(exists=True))
     change(zone, key)
     meet(root, zone)
     root.now_ms = zone.now_ms
@@ -203,7 +203,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
     existence = created(pair, key)
     deleting, changing = (zone, root) if deleted_by == "master" else (root, zone)
     (deleting if later == "deletion" else changing).now_ms += 100
-    write(deleting, existence, facts_pb2.Existence(exists=False))
+    write(deleting, existence, records_pb2.Existence(exists=False))
     change(changing, key)
     zone.now_ms += 1000
     meet(root, zone)
@@ -220,7 +220,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
 @each_value
 def test_deletion_that_observed_all_writes_causes_no_conflict(pair: Pair, key: Key) -> None:
     root, zone = pair
-    write(root, created(pair, key), facts_pb2.Existence(exists=False))
+    write(root, created(pair, key), records_pb2.Existence(exists=False))
     meet(root, zone)
     assert not root.state.conflicts.open_keys
 
@@ -228,7 +228,7 @@ def test_deletion_that_observed_all_writes_causes_no_conflict(pair: Pair, key: K
 def test_records_derived_from_reports_do_not_revive_a_deleted_node(pair: Pair) -> None:
     root, zone = pair
     key = Key(ZONE, "nodes/n", LIFECYCLE)
-    write(root, created(pair, key), facts_pb2.Existence(exists=False))
+    write(root, created(pair, key), records_pb2.Existence(exists=False))
     change(zone, key, f"controller:{zone.name}")
     meet(root, zone)
     assert not root.state.conflicts.open_keys
@@ -241,7 +241,7 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
     existence = created(pair, key)
     record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
-    root.submit(lambda p: p.write(*existence, facts_pb2.Existence(), principal="user:a"))
+    root.submit(lambda p: p.write(*existence, records_pb2.Existence(), principal="user:a"))
     change(zone, key)
     root.now_ms = zone.now_ms
     root.receive_from(zone)
@@ -254,7 +254,7 @@ def test_a_revoked_binding_stays_revoked_after_a_transfer(pair: Pair) -> None:
     root, zone = pair
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
     existence = created(pair, key)
-    write(zone, existence, facts_pb2.Existence(exists=False))
+    write(zone, existence, records_pb2.Existence(exists=False))
     record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
     change(root, key)

@@ -7,7 +7,6 @@ from itertools import permutations
 from unittest import mock
 
 import pytest
-from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 
 from controller.fleet import log_rollback, recovery
 from controller.pki.signing import Ed25519Signer
@@ -22,6 +21,7 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend_preempted
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key
+from souverix.internal.v1.records_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership

@@ -20,7 +20,7 @@ from federation.sync.fork_search import PeerPosition, compare
 from federation.writes.key_change import needs_new_incarnation
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
-from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
@@ -178,7 +178,7 @@ def test_a_key_retires_only_the_keys_that_it_replaces(
     next_key = Ed25519Signer.generate()
     root.grant_next_key(region, next_key)
     controller, key = (root.name, root.signer) if victim == "parent" else (region.name, next_key)
-    record = facts_pb2.KeyRetirement(controller=controller, domain="region-a", key_id=key.key_id)
+    record = records_pb2.KeyRetirement(controller=controller, domain="region-a", key_id=key.key_id)
     region.submit(lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x"))
 
     root.receive_from(region)
@@ -223,7 +223,7 @@ def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
 
 def test_a_second_retirement_cannot_void_earlier_events(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    record = facts_pb2.KeyRetirement(controller=region.name, domain="region-a", key_id=region.signer.key_id)
+    record = records_pb2.KeyRetirement(controller=region.name, domain="region-a", key_id=region.signer.key_id)
     region.change_key(root)
     region.submit(lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x"))
     root.receive_from(region)
@@ -306,7 +306,7 @@ def test_an_operator_can_accept_a_retirement_whose_grant_is_lost(
     assert version(root) == ""
 
     last = own_runs(region)[-1]
-    decision = facts_pb2.UnappliedBatchDecision(
+    decision = records_pb2.UnappliedBatchDecision(
         controller=region.name,
         domain="region-a",
         incarnation="1",

@@ -23,7 +23,7 @@ from federation.events.merge import (
     pick_winner,
     write_weight,
 )
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import policy_pb2
 
 KEY = Key("edge-a1", "policies/p1", POLICY)
@@ -44,7 +44,7 @@ def write(
 ) -> Write:
     """A write of a value that no other one has, unless it is given."""
     principal, request_id = request
-    aspect: Aspect = EXISTENCE if isinstance(value, facts_pb2.Existence) else KEY.aspect
+    aspect: Aspect = EXISTENCE if isinstance(value, records_pb2.Existence) else KEY.aspect
     event = event_pb2.Event()
     getattr(event, aspect).CopyFrom(value or policy_pb2.PolicySpec(version=f"{origin.controller}{sequence}"))
     return Write(
@@ -177,11 +177,11 @@ def test_concurrent_creates_do_not_conflict_but_create_and_delete_do() -> None:
     key = Key(*KEY[:2], EXISTENCE)
     times = (Timestamp(seconds=1), Timestamp(seconds=2))
     one, other = (
-        write(origin, 1, value=facts_pb2.Existence(exists=True, time=time))
+        write(origin, 1, value=records_pb2.Existence(exists=True, time=time))
         for origin, time in zip((A, B), times, strict=True)
     )
     assert conflicting_writes(key, (one, other), rank) == ()
-    deleted = write(C, 1, value=facts_pb2.Existence(exists=False, time=times[0]))
+    deleted = write(C, 1, value=records_pb2.Existence(exists=False, time=times[0]))
     assert len(conflicting_writes(key, (one, deleted), rank)) == 2
 
 

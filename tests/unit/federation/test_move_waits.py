@@ -11,8 +11,8 @@ from federation.events.identifiers import Lane
 from federation.state.moves import MOVING_IN, find_due_switch, get_known_moves, move_key, pause_reason
 from federation.writes import moves
 from federation.writes.moves import MovePhase
-from souverix.internal.v1.facts_pb2 import KeyGrant
 from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.internal.v1.records_pb2 import KeyGrant
 from souverix.v1.move_pb2 import MOVE_PHASE_ORDERED
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.federation.moving_site import NODE, REPORT, Site

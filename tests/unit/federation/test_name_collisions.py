@@ -25,7 +25,7 @@ from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
 from tests.federation_fixture import ROOT, MemoryController, controller_below
@@ -68,7 +68,7 @@ def declare_staging(controller: MemoryController, parent: str = "") -> None:
 
 def place(controller: MemoryController, **placement: object) -> None:
     domain = controller.identity.domain
-    body = facts_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
+    body = records_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
     controller.submit(lambda p: p.write(domain, NODE, PLACEMENT, body, principal="user:a"))
 
 
@@ -98,7 +98,7 @@ def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
 ) -> None:
     def declare_and_transfer(proposal: Proposal) -> None:
         write = partial(proposal.write, principal="user:a")
-        write(ROOT, "jobs/r", EXISTENCE, facts_pb2.Existence(exists=True))
+        write(ROOT, "jobs/r", EXISTENCE, records_pb2.Existence(exists=True))
         write(ROOT, "jobs/r", JOB, JobSpec())
         for domain in ("a", "b"):
             record = plan_transfer(root.state, root.name, domain, root.name, force=True, reason="a test")
@@ -209,7 +209,7 @@ def test_bundle_is_imported_without_its_losing_claim(
 def test_key_for_an_upstream_controller_id_is_declined(root: MemoryController, b: MemoryController) -> None:
     b.declare("zone", "b")
     sync(b, root)
-    grant = facts_pb2.KeyGrant(
+    grant = records_pb2.KeyGrant(
         controller=root.name, domain="zone", key_id=b.signer.key_id, public_key=b.signer.public_key
     )
     b.submit(lambda p: p.write("zone", "controllers/x", KEY_GRANT, grant, principal="user:a"))

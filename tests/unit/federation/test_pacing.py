@@ -11,7 +11,7 @@ from federation.events.identifiers import Key, Lane
 from federation.state.applied import AppliedCommit
 from federation.sync.outbox import SHARED_BYTES
 from federation.sync.pacing import BURST, has_only_reports
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2
 from tests.components import running_app
 from tests.federation_fixture import MemoryController
@@ -83,7 +83,7 @@ def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledge
 ) -> None:
     below, _ = connected(region, root)
     below.sent.clear()
-    command = facts_pb2.CommandFact(command_id="c1")
+    command = records_pb2.CommandRecord(command_id="c1")
     region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))
     write_node(region, DOMAIN, size=2 * SHARED_BYTES)
 

@@ -24,7 +24,7 @@ from federation.writes.placement import (
     move_node,
 )
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -45,7 +45,7 @@ class Fleet:
         self.old.submit(create)
         self.root.receive_from(self.old)
 
-    def move(self) -> facts_pb2.Placement:
+    def move(self) -> records_pb2.Placement:
         return self.root.submit(lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice", request_id="move-1"))
 
 
@@ -63,8 +63,8 @@ class RegionalFleet(Fleet):
 
 def create(proposal: Proposal) -> None:
     for aspect, body in (
-        ("existence", facts_pb2.Existence(exists=True)),
-        ("placement", facts_pb2.Placement(domain=OLD, epoch=1)),
+        ("existence", records_pb2.Existence(exists=True)),
+        ("placement", records_pb2.Placement(domain=OLD, epoch=1)),
         ("node_spec", node_pb2.NodeSpec(display_name="one")),
         ("desired_state", node_pb2.DesiredState(components=app("v1"))),
     ):
@@ -272,7 +272,7 @@ def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
 def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
     fleet = RegionalFleet()
     fleet.move()
-    fleet.old.submit(lambda p: p.write(OLD, NODE, EXISTENCE, facts_pb2.Existence(exists=False), principal="user:bob"))
+    fleet.old.submit(lambda p: p.write(OLD, NODE, EXISTENCE, records_pb2.Existence(exists=False), principal="user:bob"))
     fleet.root.receive_from(fleet.old)
 
     fleet.root.submit(lambda p: copy_late_writes(p, NODE))
@@ -324,7 +324,7 @@ def test_move_known_only_to_the_new_domain_is_completed_with_later_writes() -> N
 
 def place(controller: MemoryController, target: str, epoch: int, chain_id: str = "") -> None:
     """Overwrites the old domain's placement."""
-    claim = facts_pb2.Placement(domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW)
+    claim = records_pb2.Placement(domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW)
     controller.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:alice"))
 
 
@@ -461,7 +461,7 @@ def test_a_late_write_with_an_inherited_claim_does_not_supersede_an_unseen_copy(
 @pytest.mark.parametrize("recovered", [(OLD,), (NEW,), (OLD, NEW)])
 def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...]) -> None:
     fleet = Fleet()
-    root, claim = fleet.root, facts_pb2.Placement(domain=OLD, epoch=LAST_EPOCH)
+    root, claim = fleet.root, records_pb2.Placement(domain=OLD, epoch=LAST_EPOCH)
     fleet.old.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:thief"))
     root.receive_from(fleet.old)
     fleet.move()

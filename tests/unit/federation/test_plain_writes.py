@@ -24,7 +24,7 @@ from federation.events.identifiers import Aspect, Dot, Key, StreamId
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
@@ -36,7 +36,7 @@ ZONE = "zone"
 #: Two values for an aspect of each kind: contested or not, of each lane, with transitions, and a deletion.
 BODIES: dict[Aspect, Sequence[Any]] = {
     POLICY: [policy_pb2.PolicySpec(version=v) for v in "ab"],
-    EXISTENCE: [facts_pb2.Existence(exists=exists) for exists in (True, False)],
+    EXISTENCE: [records_pb2.Existence(exists=exists) for exists in (True, False)],
     DESIRED_STATE: [node_pb2.DesiredState(components=app(v)) for v in "ab"],
     ACTUAL_STATE: [node_pb2.ActualState(components=running_app(v)) for v in "ab"],
     INVENTORY: [INVENTORY.message(hostname=v) for v in "ab"],

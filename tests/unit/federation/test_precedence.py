@@ -16,7 +16,7 @@ from federation.state.state import FederationState
 from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import domain_pb2, node_pb2
 from tests.components import app
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -152,8 +152,8 @@ def with_node(fleet: Fleet) -> Fleet:
     """A node lives in the zone, and all know it."""
 
     def create(proposal: Proposal) -> None:
-        placement = facts_pb2.Placement(domain=ZONE, epoch=1)
-        existence = facts_pb2.Existence(exists=True)
+        placement = records_pb2.Placement(domain=ZONE, epoch=1)
+        existence = records_pb2.Existence(exists=True)
         proposal.write(ZONE, NODE, PLACEMENT, placement, principal="user:test")
         proposal.write(ZONE, NODE, EXISTENCE, existence, principal="user:test")
 

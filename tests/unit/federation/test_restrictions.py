@@ -22,7 +22,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from federation.writes.repair import truncate
 from federation.writes.stream_revocation import require_downstream_domain
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import MemoryController, controller_below
@@ -205,7 +205,7 @@ def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> No
 )
 def test_revocation_from_downstream_is_rejected(tree: Tree, by: str, whose: str, domain: str, reason: str) -> None:
     writer: MemoryController = getattr(tree, by)
-    sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
+    sealed = records_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
     writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x"))
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]

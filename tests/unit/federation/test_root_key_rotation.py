@@ -26,7 +26,7 @@ from federation.rules.root_key_rotation import (
     sign_rotation,
 )
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
@@ -40,7 +40,7 @@ OTHER_GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
 GLOBAL = StreamId(ROOT, Origin("global-control", "1"), Lane.CONTROL)
 
 
-def chain_of(*roots: Ed25519Signer, genesis: facts_pb2.Genesis = GENESIS) -> list[signing_key_pb2.RootKeyRotation]:
+def chain_of(*roots: Ed25519Signer, genesis: records_pb2.Genesis = GENESIS) -> list[signing_key_pb2.RootKeyRotation]:
     chain: list[signing_key_pb2.RootKeyRotation] = []
     for old, new in pairwise(roots):
         chain.append(sign_rotation(chain, genesis_hash(genesis), old, new))
@@ -189,7 +189,7 @@ def test_chain_without_the_configured_root_is_rejected() -> None:
 
 def test_genesis_is_valid_only_if_signed_by_the_first_root() -> None:
     """The hash leaves out who signed: the chain says who must have."""
-    again = facts_pb2.Genesis()
+    again = records_pb2.Genesis()
     again.CopyFrom(GENESIS)
     again.signature = genesis_of(R3, "global-control", Ed25519Signer.generate()).signature
     assert genesis_hash(again) == NAMED

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
@@ -23,6 +22,7 @@ from federation.writes.root_replacement import (
     is_genesis_pending,
     write_genesis_step,
 )
+from souverix.internal.v1.records_pb2 import Genesis, StreamSealed
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootKeyRotation

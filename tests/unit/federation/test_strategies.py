@@ -11,7 +11,7 @@ from federation.events.identifiers import Key
 from federation.state.conflicts import build_conflict_values, get_recorded_win_reason
 from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
 from tests.components import app
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -32,7 +32,7 @@ class Fleet:
         self.zone = controller_below(self.region, "zone", ZONE)
         self.other = controller_below(self.region, "other", OTHER)
         self.all = (self.root, self.region, self.zone, self.other)
-        placement = facts_pb2.Placement(domain=ZONE, epoch=1)
+        placement = records_pb2.Placement(domain=ZONE, epoch=1)
         self.zone.submit(lambda p: p.write(ZONE, NODE, PLACEMENT, placement, principal="user:a"))
         self.sync()
 
@@ -173,7 +173,7 @@ def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
 
 
 def test_record_without_a_strategy_still_reports_its_win_reason() -> None:
-    master = facts_pb2.RecordedValue(term=[1], effective_hlc=1)
-    in_place = facts_pb2.RecordedValue(term=[1], effective_hlc=2, unconfirmed=True)
+    master = records_pb2.RecordedValue(term=[1], effective_hlc=1)
+    in_place = records_pb2.RecordedValue(term=[1], effective_hlc=2, unconfirmed=True)
     assert get_recorded_win_reason([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
-    assert not get_recorded_win_reason([master, facts_pb2.RecordedValue(controller="replaced")])
+    assert not get_recorded_win_reason([master, records_pb2.RecordedValue(controller="replaced")])

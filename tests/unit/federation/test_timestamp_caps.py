@@ -6,7 +6,7 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin
 from federation.state.timestamp_caps import TimestampCaps
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 ORIGIN = Origin("edge-a1-control", "1")
 
@@ -15,8 +15,8 @@ def write(sequence: int, hlc: int, origin: Origin = ORIGIN) -> Write:
     return Write(origin, sequence, hlc, "nodes/n1", NODE_SPEC, (), (), "", "", False, (), b"")
 
 
-def cap(first: int, last: int, hlc: int) -> facts_pb2.TimestampCap:
-    return facts_pb2.TimestampCap(
+def cap(first: int, last: int, hlc: int) -> records_pb2.TimestampCap:
+    return records_pb2.TimestampCap(
         controller=ORIGIN.controller,
         incarnation=ORIGIN.incarnation,
         lane=int(Lane.STATE),

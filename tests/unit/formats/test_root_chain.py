@@ -18,7 +18,7 @@ from souverix.formats.bundle.root_chain import (
     read_chain,
     read_genesis,
 )
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import signing_key_pb2
 
 FIRST, SECOND, THIRD = (Ed25519PrivateKey.generate() for _ in range(3))
@@ -73,7 +73,7 @@ def test_invalid_chain_is_rejected(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "data", [b"\xff", b"", facts_pb2.Genesis(domain="global").SerializeToString(), bytes(MAX_GENESIS_BYTES + 1)]
+    "data", [b"\xff", b"", records_pb2.Genesis(domain="global").SerializeToString(), bytes(MAX_GENESIS_BYTES + 1)]
 )
 def test_invalid_genesis_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidRootFile):

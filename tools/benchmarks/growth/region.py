@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.deployment import Deployment, deployed
 from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
@@ -97,8 +97,8 @@ class Region(ZoneGroup[SimulatedZone]):
     def _build_node(self, zone: SimulatedZone, number: int) -> Iterator[Fact]:
         request, now = creation(number), {"seconds": int(time.time())}
         node, live = request.node_id, connectivity_pb2.CONNECTIVITY_MODE_LIVE
-        yield node, "placement", facts_pb2.Placement(domain=zone.domain, epoch=1)
-        yield node, "existence", facts_pb2.Existence(exists=True, time=now)
+        yield node, "placement", records_pb2.Placement(domain=zone.domain, epoch=1)
+        yield node, "existence", records_pb2.Existence(exists=True, time=now)
         yield node, "node_spec", request.spec
         yield node, "desired_state", request.desired_state
         yield self._build_report(number)

@@ -17,7 +17,7 @@ from controller.sync.driver import wall_ms
 from federation.events.identifiers import Identity, get_controller_id_for_domain
 from federation.writes.domains import declare_domain
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone, ZoneConfig
 from tools.benchmarks.swarm.nodes import actual_state, creation
@@ -41,8 +41,8 @@ def build_nodes(zone: int, count: int) -> Iterator[Fact]:
     for number in range(count):
         request, report = creation(zone + number), build_report(zone, number)
         node = report[0]
-        yield node, "placement", facts_pb2.Placement(domain=zone_id(zone), epoch=1)
-        yield node, "existence", facts_pb2.Existence(exists=True, time=since)
+        yield node, "placement", records_pb2.Placement(domain=zone_id(zone), epoch=1)
+        yield node, "existence", records_pb2.Existence(exists=True, time=since)
         yield node, "node_spec", node_pb2.NodeSpec(kind=request.spec.kind, component_type="gateway")
         yield node, "desired_state", request.desired_state
         yield node, "lifecycle", lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
@@ -89,8 +89,8 @@ class SimulatedRegion(SimulatedZone):
     def set_links(self, zones: Iterable[int], *, is_up: bool) -> None:
         """Records that zones have connected or disconnected."""
         proposal, now = self._propose(), {"seconds": int(time.time())}
-        state = facts_pb2.PEER_LINK_STATE_UP if is_up else facts_pb2.PEER_LINK_STATE_DOWN
-        link = facts_pb2.PeerLink(state=state, last_heard_time=now, time=now)
+        state = records_pb2.PEER_LINK_STATE_UP if is_up else records_pb2.PEER_LINK_STATE_DOWN
+        link = records_pb2.PeerLink(state=state, last_heard_time=now, time=now)
         for domain in map(zone_id, zones):
             hop = Hop(self._identity.controller, get_controller_id_for_domain(domain), domain)
             proposal.write(*get_link_key(hop), link, principal=self._principal)

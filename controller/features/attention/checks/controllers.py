@@ -40,7 +40,7 @@ from federation.state.dropped_events import is_client_write
 from federation.state.lockout import VOIDED_REVOCATION_ADVICE
 from federation.writes.transfers import find_command_to_unblock_grants
 from souverix.formatting import format_exact_duration
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import attention_pb2, authority_pb2
 
 CONTROLLER_DISCONNECTED = AttentionKind(
@@ -125,7 +125,7 @@ def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> Check
     return CheckResult((condition,), recheck_ms)
 
 
-def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
+def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: records_pb2.PeerLink) -> float:
     """Returns how long a parent link may be down before it is reported, in milliseconds.
 
     The period is infinite while a sync is scheduled, because only the link's endpoints can tell that the sync was
@@ -332,7 +332,7 @@ class DroppedEventsTracker(Tracker):
                 return CheckResult((), _get_expiry_ms(upstream))
         return CheckResult((_build_drop_condition(context, domain, write),), _get_expiry_ms(write))
 
-    def _get_keys_on_path(self, key: Key) -> dict[str, Key[facts_pb2.DroppedEvents]]:
+    def _get_keys_on_path(self, key: Key) -> dict[str, Key[records_pb2.DroppedEvents]]:
         """Returns the key of the corresponding report of each controller on the domain's path, from the root down."""
         suffix = key.subject.removeprefix("drops/").partition("/")[2]
         controllers = get_authority_table(self.state_view).controllers_on_path(key.domain)
@@ -346,7 +346,7 @@ def _get_expiry_ms(report: Write) -> int:
     return hlc_to_ms(report.hlc) + DROPPED_EVENTS_ITEM_TTL_MS
 
 
-def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> bool:
+def _covers(report: records_pb2.DroppedEvents, other: records_pb2.DroppedEvents) -> bool:
     """Returns whether `other` adds nothing to `report`. A report that omits events is covered only by an equal one."""
     if other.truncated or other.late_batch_limit_reached or other.count > len(other.events):
         return report == other
@@ -354,7 +354,7 @@ def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> 
     return all(event.SerializeToString() in events for event in other.events)
 
 
-def _build_drop_condition(context: CheckContext, domain: str, write: Write[facts_pb2.DroppedEvents]) -> Condition:
+def _build_drop_condition(context: CheckContext, domain: str, write: Write[records_pb2.DroppedEvents]) -> Condition:
     """Describes a controller's report of dropped or voided events."""
     drop_record = write.body()
     event_list = ""

@@ -11,7 +11,7 @@ from controller.fleet.state_view import StateView, committed_state, exists, find
 from federation.events import aspects
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import COLLECTION, collision_key, find_domains_with_collision, is_declined
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import attention_pb2
 
 NAME_COLLISION = AttentionKind(
@@ -54,7 +54,7 @@ class NameCollisionTracker(Tracker):
 
 def check_collision(state_view: StateView, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Checks whether `domain` has recorded an ID collision for `subject` ("domains/{id}" or "nodes/{id}")."""
-    collision: facts_pb2.NameCollision | None = collision_key(domain, subject).read(state_view)
+    collision: records_pb2.NameCollision | None = collision_key(domain, subject).read(state_view)
     if collision is None or is_retired(state_view, domain):
         return CheckResult()
     if subject.startswith("nodes/"):
@@ -65,7 +65,7 @@ def check_collision(state_view: StateView, own_domain: str, domain: str, subject
 
 
 def _build_node_collision_condition(
-    state_view: StateView, domain: str, subject: str, collision: facts_pb2.NameCollision
+    state_view: StateView, domain: str, subject: str, collision: records_pb2.NameCollision
 ) -> Condition | None:
     """Builds the condition for a duplicate node ID. It follows the node across moves until the node is deleted."""
     placement = find_node_placement(state_view, subject, lived_in=domain)
@@ -89,7 +89,7 @@ def _build_node_collision_condition(
 
 
 def _build_domain_collision_condition(
-    state_view: StateView, own_domain: str, link_domain: str, subject: str, collision: facts_pb2.NameCollision
+    state_view: StateView, own_domain: str, link_domain: str, subject: str, collision: records_pb2.NameCollision
 ) -> Condition | None:
     """Builds the condition for a duplicate domain or controller ID, or returns None if it no longer applies."""
     state, domain = committed_state(state_view), subject.partition("/")[2]

@@ -31,7 +31,7 @@ from controller.rpc.services import ServicePart
 from controller.sync.content.stored_sboms import find_declared_sbom
 from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SBOM
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2
 
 #: Maximum number of package URLs shown per node. They are versions of one package; a host rarely has more
@@ -91,7 +91,7 @@ class SbomQueries(ServicePart):
             check_digest(request.compare_with, "compare_with")
         await self._replica.nodes.catch_up()
         located_node = require_node(self._state, subject)
-        lineage = NODE_SBOM.read(self._state, located_node.placement.domain, subject) or facts_pb2.NodeSbom()
+        lineage = NODE_SBOM.read(self._state, located_node.placement.domain, subject) or records_pb2.NodeSbom()
         reply = artifact_pb2.GetSbomLineageResponse(
             versions=lineage.versions,
             releases=lineage.releases,
@@ -146,7 +146,7 @@ class SbomQueries(ServicePart):
         node.purls.extend(sorted({purl for component in node.components for purl in component.purls})[:MAX_PURLS])
         return node
 
-    def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
+    def _unknown_components(self, subject: str, lineage: records_pb2.NodeSbom) -> Iterator[str]:
         """Yields the running components whose current SBOM is unknown or not yet in the node's SBOM history."""
         row = self._replica.nodes.columns.ids.find_row(subject.partition("/")[2])
         for component, release, _ in self._sboms.running_components(row) if row is not None else ():

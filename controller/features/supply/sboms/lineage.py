@@ -17,7 +17,7 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.aspects import ACTUAL_STATE, NODE_SBOM, NODE_SPEC
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2
 
 #: The number of history entries kept for the host, and for all of a node's (at most 16) components combined. This
@@ -41,7 +41,7 @@ class SbomObservation(NamedTuple):
     version: str = ""
 
 
-def sbom_history(lineage: facts_pb2.NodeSbom, component: str) -> list[artifact_pb2.SbomVersion]:
+def sbom_history(lineage: records_pb2.NodeSbom, component: str) -> list[artifact_pb2.SbomVersion]:
     """Returns a component's SBOM history, newest first. An empty `component` selects the host."""
     versions = lineage.releases if component else lineage.versions
     return [version for version in versions if version.component == component]
@@ -112,19 +112,19 @@ class LineageRecorder(Reconciler[str]):
             or not exists(state_view, placement.domain, subject)
         ):
             return "", []
-        lineage = NODE_SBOM.read(state_view, placement.domain, subject) or facts_pb2.NodeSbom()
+        lineage = NODE_SBOM.read(state_view, placement.domain, subject) or records_pb2.NodeSbom()
         return placement.domain, [sbom for sbom in observed if not _matches_latest_entry(lineage, sbom)]
 
     def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
         domain, new_observations = self._find_unrecorded(proposal, subject, observed)
         if not new_observations:
             return
-        previous_lineage = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
+        previous_lineage = NODE_SBOM.read(proposal, domain, subject) or records_pb2.NodeSbom()
         actual = ACTUAL_STATE.read(proposal, domain, subject)
         spec = NODE_SPEC.read(proposal, domain, subject) or NODE_SPEC.message()
         node_version = reported_version(spec.component_type, actual) if actual is not None else ""
         new_entries = [_build_history_entry(sbom, node_version, proposal.wall_ms) for sbom in new_observations]
-        lineage = facts_pb2.NodeSbom(
+        lineage = records_pb2.NodeSbom(
             versions=[*(entry for entry in new_entries if not entry.component), *previous_lineage.versions][
                 :MAX_VERSIONS
             ],
@@ -136,7 +136,7 @@ class LineageRecorder(Reconciler[str]):
         proposal.write(domain, subject, NODE_SBOM, lineage, principal=self.principal)
 
 
-def _matches_latest_entry(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
+def _matches_latest_entry(lineage: records_pb2.NodeSbom, observed: SbomObservation) -> bool:
     newest_entries = sbom_history(lineage, observed.component)[:1]
     return [(entry.digest, entry.artifact) for entry in newest_entries] == [(observed.digest, observed.artifact)]
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import grpc
 import pytest
-from souverix.internal.v1.facts_pb2 import Existence
 
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_RULES, ReleasedPrograms
@@ -25,6 +24,7 @@ from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.node.work.attestation import Attestations
 from souverix.node.work.tpm_quote import quote
 from souverix.tpm.connection import Command, Connection

@@ -10,7 +10,7 @@ import pytest
 from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import CertificateAuthenticator
 from federation.events.aspects import CERTIFICATE_AUTHORITY
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
@@ -54,7 +54,7 @@ class Region:
     def state_authority(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
         """A parent's statement, as bootstrap makes it."""
         writer = by or self.controller
-        fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
+        fact = records_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
         writer.submit(
             lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test")
         )

@@ -18,7 +18,7 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import access_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
@@ -38,7 +38,7 @@ class Federation:
         self.root.declare(REGION, ROOT)
         self.root.declare(OTHER, ROOT)
         self.root.declare(ZONE, REGION, zone)
-        self.write(ZONE, "nodes/n1", PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1))
+        self.write(ZONE, "nodes/n1", PLACEMENT, records_pb2.Placement(domain=ZONE, epoch=1))
         self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
 
     def write(self, domain: str, subject: str, aspect: Aspect, body: Any) -> None:
@@ -48,7 +48,7 @@ class Federation:
         spec = access_pb2.RoleBindingSpec(members=[member])
         spec.role = role.value  # type: ignore[assignment]
         name = f"bindings/{role.label}-{member.partition(':')[2]}"
-        existence = facts_pb2.Existence(exists=exists, time=timestamp(1))
+        existence = records_pb2.Existence(exists=exists, time=timestamp(1))
         self.write(domain, name, EXISTENCE, existence)
         self.write(domain, name, ROLE_BINDING, spec)
         self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)

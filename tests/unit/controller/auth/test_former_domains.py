@@ -9,7 +9,7 @@ from cryptography import x509
 from controller.auth.former_domains import FormerDomains
 from controller.config.moves import PastMove
 from controller.fleet.trust import trust_key
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.identity import Kind

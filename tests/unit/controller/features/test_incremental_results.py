@@ -34,7 +34,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1.facts_pb2 import CertificateAuthority, LogRolledBack, PeerLink, RolloutRun, TrustReport
+from souverix.internal.v1.records_pb2 import CertificateAuthority, LogRolledBack, PeerLink, RolloutRun, TrustReport
 from souverix.v1.authority_pb2 import AuthorityRecord
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec

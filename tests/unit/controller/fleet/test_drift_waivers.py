@@ -11,7 +11,7 @@ from controller.fleet.drift_waivers import (
     without_waiver,
 )
 from federation.errors import InvalidWrite, NotFound, WrongState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2
 
 NOW_MS = 1_700_000_000_000
@@ -24,8 +24,8 @@ def waiver(field: str, expire_ms: int = NOW_MS + DAY_MS, any_value: bool = True)
     return made
 
 
-def holding(*waivers: drift_pb2.DriftWaiver) -> facts_pb2.DriftWaivers:
-    return facts_pb2.DriftWaivers(waivers=waivers)
+def holding(*waivers: drift_pb2.DriftWaiver) -> records_pb2.DriftWaivers:
+    return records_pb2.DriftWaivers(waivers=waivers)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import FederationState
 from federation.state.table import Aspects, ColdSubjects
 from federation.storage.stored_writes import pack_aspects, unpack_aspects
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, root_controller
 
@@ -45,8 +45,8 @@ def shelf() -> Shelf:
     def create(proposal: object) -> None:
         for number in range(10):
             for aspect, body in (
-                (PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1)),
-                (EXISTENCE, facts_pb2.Existence(exists=number % 2 == 0)),
+                (PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1)),
+                (EXISTENCE, records_pb2.Existence(exists=number % 2 == 0)),
             ):
                 proposal.write(ROOT, f"nodes/n{number}", aspect, body, principal="a")  # type: ignore[attr-defined]
 
@@ -81,7 +81,7 @@ def test_flagged_nodes_are_listed_without_reads(shelf: Shelf) -> None:
 
 
 def test_moved_node_is_flagged_only_in_its_former_domain() -> None:
-    root, move = (root_controller(), facts_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2))
+    root, move = (root_controller(), records_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2))
     root.submit(lambda p: p.write(ROOT, "nodes/n", PLACEMENT, move, principal="a"))
     aspects = root.state.table.peek(ROOT, "nodes/n")
     assert compute_flags(ROOT, aspects) & HAS_LEFT

@@ -8,7 +8,7 @@ from controller.fleet import recovery
 from controller.fleet.secret_keys import published_key
 from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.identifiers import Dot, Key, Origin
-from souverix.internal.v1.facts_pb2 import CatchUpTarget
+from souverix.internal.v1.records_pb2 import CatchUpTarget
 from souverix.v1.secret_pb2 import SecretKey
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 

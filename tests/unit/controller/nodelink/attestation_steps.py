@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from souverix.internal.v1.facts_pb2 import Existence
-
 from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.pki.signing import Ed25519Signer
@@ -13,6 +11,7 @@ from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ATTESTATION
 from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.trust.agent_proofs import Attester, extend_register, statement_message
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT

@@ -12,7 +12,7 @@ from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
@@ -31,7 +31,7 @@ async def test_mutating_actions_wait_until_the_freeze_ends(served: Controller, a
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
     # The emergency of somebody who has a role only below the root.
-    local = facts_pb2.CommandFact(
+    local = records_pb2.CommandRecord(
         command_id="local",
         action=action,
         nodes=["n1"],

@@ -14,7 +14,7 @@ from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT
@@ -83,7 +83,7 @@ async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(se
     spec = artifact_pb2.ArtifactSpec(
         component="app", version="2.0", digest=f"sha256:{'1' * 64}", irreversible_reason="new schema"
     )
-    await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
+    await write(served, "artifacts/a", existence=records_pb2.Existence(exists=True), artifact=spec)
     await write(served, "nodes/n1", actual_state=node_pb2.ActualState(components=running_app("2.0")))
     await correct(served)
     await declare_version(served, "1.1")

@@ -11,7 +11,7 @@ import pytest
 from controller.nodelink import connect_queue
 from federation.events.aspects import EXISTENCE
 from souverix.agent.v1 import nodelink_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, link_state
@@ -102,7 +102,7 @@ async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(served: 
     agent = ScriptedAgent(served)
     await agent.say(hello=agent.hello())
     challenge = await agent.hear("challenge")
-    gone = facts_pb2.Existence(exists=False)
+    gone = records_pb2.Existence(exists=False)
     await served.replica.journal().submit(lambda p: p.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:alice"))
     await agent.say(proof=agent.proof(challenge))
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE

@@ -16,7 +16,7 @@ from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMEN
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
@@ -194,7 +194,7 @@ async def test_deleted_node_is_disconnected_and_rejected(served: Controller) -> 
     await agent.greet()
 
     def delete(proposal: Proposal) -> None:
-        gone = facts_pb2.Existence(exists=False)
+        gone = records_pb2.Existence(exists=False)
         proposal.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:test")
 
     await served.submit(delete)
@@ -210,7 +210,7 @@ async def test_moved_node_is_redirected(served: Controller) -> None:
     await agent.greet()
 
     def move(proposal: Proposal) -> None:
-        moved = facts_pb2.Placement(domain="edge-a1", epoch=2)
+        moved = records_pb2.Placement(domain="edge-a1", epoch=2)
         for domain in (ROOT, "edge-a1"):
             proposal.write(domain, "nodes/n1", PLACEMENT, moved, principal="user:test")
 

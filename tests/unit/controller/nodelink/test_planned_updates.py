@@ -8,7 +8,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.agent_proofs import extend_register
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
 from tests.components import app
@@ -38,7 +38,7 @@ async def declare_artifact(controller: Controller, version: str, digest: bytes, 
     spec = artifact_pb2.ArtifactSpec(component=component, version=version)
     value = f"sha256:{extend_register([digest]).hex()}"
     spec.measurements.registers.add(register="program", value=value)
-    existence = facts_pb2.Existence(exists=True)
+    existence = records_pb2.Existence(exists=True)
     await write(controller, f"artifacts/v{version[0]}", existence=existence, artifact=spec)
 
 

@@ -13,7 +13,7 @@ from controller.nodelink.reports import COMMIT_INTERVAL_S, COMMITS_BURST, REPLAY
 from federation.events.aspects import ACTUAL_STATE, DELIVERY, PLACEMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1.nodelink_pb2 import AgentGoodbye, Report
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import observation_pb2
 from tests.components import app_state
 from tests.examples import seeds
@@ -97,7 +97,7 @@ async def test_moved_node_does_not_fail_others_in_its_commit(served: Controller)
     await moved.report_version(1, "v")
     await stays.report_version(1, "v")
     await served.idle()
-    placement = facts_pb2.Placement(domain="elsewhere", epoch=2)
+    placement = records_pb2.Placement(domain="elsewhere", epoch=2)
     await served.write(Key(ROOT, "nodes/moved", PLACEMENT), placement)
     assert (await stays.hear("report_ack")).report_ack.sequence == 1
     assert await reported(served, "moved") == []

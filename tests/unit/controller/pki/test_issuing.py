@@ -13,7 +13,7 @@ from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.ca import IssuingCa, compute_renewal_time
 from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import CA_FILE, CA_KEY_FILE, ReloadedCredentials, write_ca, write_identity
@@ -48,7 +48,9 @@ class Region:
 
     def state_authorities(self, *authorities: IssuingCa) -> None:
         """The statement of the controller above."""
-        fact = facts_pb2.CertificateAuthority(domain=REGION, certificates=[to_der(a.certificate) for a in authorities])
+        fact = records_pb2.CertificateAuthority(
+            domain=REGION, certificates=[to_der(a.certificate) for a in authorities]
+        )
         self.root.submit(
             lambda p: p.write(REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, fact, principal="user:test")
         )

@@ -32,7 +32,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -64,7 +64,7 @@ class RandomFleet:
         self.homes: dict[str, str] = {}
         self.epochs: dict[str, int] = {}
         #: Moves of which the old domain has not heard yet. It does before the next move.
-        self._late_placements: dict[str, facts_pb2.Placement] = {}
+        self._late_placements: dict[str, records_pb2.Placement] = {}
 
     @property
     def state(self) -> FederationState:
@@ -85,7 +85,7 @@ class RandomFleet:
         elif kind == "move":
             self._move(subject)
         elif kind == "delete":
-            self._write(subject, EXISTENCE, facts_pb2.Existence(exists=False))
+            self._write(subject, EXISTENCE, records_pb2.Existence(exists=False))
         else:
             aspect, body = getattr(self, f"_{kind}")()
             self._write(subject, aspect, body)
@@ -108,8 +108,8 @@ class RandomFleet:
     def _create(self, subject: str) -> None:
         domain = self.homes[subject] = self.chance.choice(self._domains)
         time = timestamp(self.controller.now_ms)
-        self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
-        placement = facts_pb2.Placement(domain=domain, epoch=1)
+        self._write(subject, EXISTENCE, records_pb2.Existence(exists=True, time=time))
+        placement = records_pb2.Placement(domain=domain, epoch=1)
         self._write(subject, PLACEMENT, placement)
         self._write(subject, *self._spec())
 
@@ -117,7 +117,7 @@ class RandomFleet:
         epoch = self.epochs[subject] = self.epochs.get(subject, 1) + 1
         time = timestamp(self.controller.now_ms)
         old = self.homes[subject]
-        placement = facts_pb2.Placement(domain=self.chance.choice(DOMAINS), epoch=epoch, moved_from_domain=old)
+        placement = records_pb2.Placement(domain=self.chance.choice(DOMAINS), epoch=epoch, moved_from_domain=old)
         late = self._late_placements.pop(subject, None)
         if late is not None and late.moved_from_domain != old:
             key = (late.moved_from_domain, subject, PLACEMENT)
@@ -128,7 +128,7 @@ class RandomFleet:
             self._late_placements[subject] = placement
         self.homes[subject] = placement.domain
         self._write(subject, PLACEMENT, placement)
-        self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
+        self._write(subject, EXISTENCE, records_pb2.Existence(exists=True, time=time))
 
     def _spec(self) -> tuple[Aspect, Any]:
         chance = self.chance
@@ -192,12 +192,12 @@ class RandomFleet:
         waiver = drift_pb2.DriftWaiver(field="components.app.target_version", any_value=True, reason="known")
         end_ms = self.controller.now_ms + self.chance.randrange(1, 2_000_000)
         waiver.expire_time.CopyFrom(timestamp(end_ms))
-        return DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver])
+        return DRIFT_WAIVER, records_pb2.DriftWaivers(waivers=[waiver])
 
     def _change_artifact(self) -> None:
         """Declares or deletes the artifacts of all versions of the agent in a domain."""
         domain, digest = self.chance.choice(DOMAINS), self.chance.choice(DIGESTS)
-        there = facts_pb2.Existence(exists=self.chance.random() < 0.8)
+        there = records_pb2.Existence(exists=self.chance.random() < 0.8)
 
         def decide(proposal: Any) -> None:
             for number, version in enumerate(VERSIONS[1:]):

@@ -11,7 +11,7 @@ from controller.readmodel import live_columns
 from controller.scheduling.time_slices import BacklogSlicer, TimeSlicer
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import tree
@@ -24,7 +24,7 @@ async def test_backlog_gets_more_time_until_it_is_done(monkeypatch: pytest.Monke
 
     async def count_pauses(node_count: int) -> tuple[int, int]:
         def write_nodes(proposal: Proposal) -> None:
-            placement, existence = (facts_pb2.Placement(domain=ROOT, epoch=1), facts_pb2.Existence(exists=True))
+            placement, existence = (records_pb2.Placement(domain=ROOT, epoch=1), records_pb2.Existence(exists=True))
             for number in range(node_count):
                 proposal.write(ROOT, f"nodes/n{number}", PLACEMENT, placement, principal="user:a")
                 proposal.write(ROOT, f"nodes/n{number}", EXISTENCE, existence, principal="user:a")

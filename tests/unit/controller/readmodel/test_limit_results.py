@@ -17,7 +17,7 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.node_summary import SummaryDraft, summarize_node
 from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
@@ -36,8 +36,8 @@ class Fleet:
         self._follower = Follower(self._root)
         self.limit(3)
         for node in NODES:
-            self._write(node, EXISTENCE, facts_pb2.Existence(exists=True))
-            self._write(node, PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+            self._write(node, EXISTENCE, records_pb2.Existence(exists=True))
+            self._write(node, PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1))
             self.report(node, 1)
         self.refresh()
 
@@ -60,7 +60,7 @@ class Fleet:
         self._root.submit(lambda p: write_policy(p, ROOT, "limits", spec, principal="user:a"))
 
     def waive(self, node: str, load: int) -> None:
-        waivers = facts_pb2.DriftWaivers()
+        waivers = records_pb2.DriftWaivers()
         waivers.waivers.add(
             field=f"{MEASURED_FIELD}.app.load",
             accepted_value={"string_value": str(load)},

@@ -15,7 +15,7 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.node_summary import MAX_AHEAD_S, SummaryDraft, summarize_node
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.examples import examples
 from tests.federation_fixture import ROOT
@@ -74,8 +74,8 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
         follower.follow()
         follower.settle()
 
-    write(EXISTENCE, facts_pb2.Existence(exists=True))
-    write(PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+    write(EXISTENCE, records_pb2.Existence(exists=True))
+    write(PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1))
     write(ACTUAL_STATE, report())
     told: list[NodeChange] = []
     with (

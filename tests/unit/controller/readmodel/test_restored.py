@@ -32,7 +32,7 @@ from controller.readmodel.store.connections import PAGE_BYTES, StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import FederationState
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests import federation_store
@@ -253,7 +253,7 @@ async def test_policy_added_while_stopped_triggers_a_new_comparison(path: Path, 
 async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, fleet: RandomFleet) -> None:
     await stored(path, fleet)
     life = Life(path, fleet.controller)
-    capped = facts_pb2.TimestampCap(
+    capped = records_pb2.TimestampCap(
         controller=fleet.controller.name,
         incarnation="1",
         lane=int(Lane.TELEMETRY),
@@ -274,7 +274,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, f
     await life.store.close()
 
 
-def made_anew_with(controller: MemoryController, capped: facts_pb2.TimestampCap) -> LiveColumns:
+def made_anew_with(controller: MemoryController, capped: records_pb2.TimestampCap) -> LiveColumns:
     state = controller.replayed()
     assert state.timestamp_caps.put("edge-a1", capped).origin == Origin(controller.name, "1")
     rebuilt = LiveColumns(state, Changes(), lambda: controller.now_ms)

@@ -11,7 +11,7 @@ from controller.auth.roles import Role
 from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import EXISTENCE, POLICY, ROLE_BINDING
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
@@ -19,7 +19,7 @@ from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 ZONE = "zone-a"
-EXISTS, GONE = facts_pb2.Existence(exists=True), facts_pb2.Existence(exists=False)
+EXISTS, GONE = records_pb2.Existence(exists=True), records_pb2.Existence(exists=False)
 
 OPERATOR, ADMIN = as_caller("user:operator"), as_caller("user:admin")
 #: An operator of the zone who may also read the root's domain, and an operator of the root's domain.

@@ -29,7 +29,7 @@ from federation.events.aspects import (
 )
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import (
     artifact_pb2,
     attestation_pb2,
@@ -208,7 +208,7 @@ async def test_restored_version_must_pass_the_supply_gate(
 
 
 async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: CutOffZone) -> None:
-    here, above = (facts_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
+    here, above = (records_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
     request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
     with pytest.raises(AccessDenied, match="the operator role"):
         await restore(zone, request, ADMIN)
@@ -219,7 +219,7 @@ async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone:
     key = Key(ZONE, NODE, DESIRED_STATE)
     request = await zone.lose(key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState())
     await zone.top.receive_from(zone.here)
-    await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
+    await zone.top.write(Key(ZONE, NODE, PLACEMENT), records_pb2.Placement(domain=target, epoch=2))
     await zone.here.receive_from(zone.top)
     with pytest.raises(AccessDenied, match="has moved out of"):
         await restore(zone, request, ADMIN)

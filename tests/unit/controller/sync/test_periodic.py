@@ -13,7 +13,7 @@ from controller.config.sections import SyncSection
 from controller.replica.node_rules import get_current_freshness
 from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode, LinkState
 from souverix.v1.lifecycle_pb2 import LifecycleState
@@ -159,8 +159,10 @@ async def test_dry_run_also_warns(tree: Tree) -> None:
 async def test_extreme_child_schedule_does_not_break_commands(tree: Tree, next_s: int, interval_s: int) -> None:
     top, area, region = tree.places.values()
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
-    link = facts_pb2.PeerLink(
-        state=facts_pb2.PEER_LINK_STATE_DOWN, next_sync_time={"seconds": next_s}, sync_interval={"seconds": interval_s}
+    link = records_pb2.PeerLink(
+        state=records_pb2.PEER_LINK_STATE_DOWN,
+        next_sync_time={"seconds": next_s},
+        sync_interval={"seconds": interval_s},
     )
     await area.write(key, link, f"controller:{area.name}")
     await until(lambda: top.body(*key) == link, "the record")
@@ -177,8 +179,8 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
 ) -> None:
     top, area, region = tree.places.values()
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
-    link = facts_pb2.PeerLink(
-        state=facts_pb2.PEER_LINK_STATE_DOWN,
+    link = records_pb2.PeerLink(
+        state=records_pb2.PEER_LINK_STATE_DOWN,
         next_sync_time={"seconds": get_current_freshness(top.replica).now_ms // 1000 + hours * 3600},
         sync_interval={"seconds": hours * 3600},
     )

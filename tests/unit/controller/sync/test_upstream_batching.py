@@ -14,7 +14,7 @@ from controller.sync.scheduler import TICK_S
 from federation.events.aspects import COMMAND, DELIVERY, NODE_ASSIGNMENT, REVOCATION
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
-from souverix.internal.v1 import assignment_pb2, facts_pb2, sync_pb2
+from souverix.internal.v1 import assignment_pb2, records_pb2, sync_pb2
 from souverix.v1 import command_pb2, revocation_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
@@ -97,7 +97,7 @@ async def test_revocation_is_not_delayed(busy: Tree, source: str, target: str) -
 async def test_rollout_steps_and_progress_are_batched(busy: Tree) -> None:
     step = Key("zone", "nodes/zone", NODE_ASSIGNMENT)
     await immediately(busy, busy["zone"].write(step, assignment_pb2.NodeAssignment(generation=1)))
-    await immediately(busy, busy["zone"].write(RUN, facts_pb2.RolloutRun(waves=[{"updating": 1}])))
+    await immediately(busy, busy["zone"].write(RUN, records_pb2.RolloutRun(waves=[{"updating": 1}])))
     assert not any(busy["region"].body(*key) for key in (step, RUN))
 
     await busy["zone"].clock.advance(seconds=2 * TICK_S)
@@ -106,10 +106,10 @@ async def test_rollout_steps_and_progress_are_batched(busy: Tree) -> None:
 
 async def test_rollout_record_that_needs_a_decision_is_not_delayed(busy: Tree) -> None:
     for record in (
-        facts_pb2.RolloutRun(waves=[{"ready": 1}], needed=1),
-        facts_pb2.RolloutRun(waves=[{"succeeded": 1}]),
-        facts_pb2.RolloutRun(waves=[{"updating": 1}], uncovered=1),
-        *(facts_pb2.RolloutRun(waves=[{state: 1}, {"updating": 1}]) for state in FAILED),
+        records_pb2.RolloutRun(waves=[{"ready": 1}], needed=1),
+        records_pb2.RolloutRun(waves=[{"succeeded": 1}]),
+        records_pb2.RolloutRun(waves=[{"updating": 1}], uncovered=1),
+        *(records_pb2.RolloutRun(waves=[{state: 1}, {"updating": 1}]) for state in FAILED),
     ):
         await immediately(busy, busy["zone"].write(RUN, record))
         assert busy["global"].body(*RUN) == record

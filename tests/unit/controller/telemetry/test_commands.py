@@ -8,7 +8,7 @@ from controller.fleet.commands.delivery import DeliveryTarget
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import NOOP_TELEMETRY
 from souverix.v1 import command_pb2
@@ -19,7 +19,7 @@ TARGET = DeliveryTarget("global", "c1", "n1")
 
 
 def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) -> None:
-    fact = facts_pb2.CommandFact(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
+    fact = records_pb2.CommandRecord(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
     at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, fact, principal="user:a"))
     done = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{state}")
     at.submit(lambda p: p.write(domain, "commands/c1/n1", DELIVERY, done, principal="c:x"))

@@ -27,7 +27,7 @@ from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import attention_pb2, audit_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController
@@ -319,15 +319,15 @@ async def test_unreachable_controller_raises_an_item_at_its_peer(root: Controlle
     await root.replica.journal().submit(declare)
     await create(root, "z1", domain="edge-a1")
     now = timestamp(time.time_ns() // 1_000_000)
-    down = facts_pb2.PeerLink(
-        state=facts_pb2.PEER_LINK_STATE_DOWN, reason="connection_lost", last_heard_time=now, time=now
+    down = records_pb2.PeerLink(
+        state=records_pb2.PEER_LINK_STATE_DOWN, reason="connection_lost", last_heard_time=now, time=now
     )
     key = Key("edge-a1", "controllers/edge-a1-control", PEER_LINK)
     await root.replica.journal().submit(lambda p: p.write(*key, down, principal="controller:x"))
     (item,) = await items(root)
     assert item.kind == attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED
     assert (item.domain, item.resource, item.node_count) == (ROOT, key.subject, 1)
-    up = facts_pb2.PeerLink(state=facts_pb2.PEER_LINK_STATE_UP, time=now)
+    up = records_pb2.PeerLink(state=records_pb2.PEER_LINK_STATE_UP, time=now)
     await root.replica.journal().submit(lambda p: p.write(*key, up, principal="controller:x"))
     assert await items(root) == []
 

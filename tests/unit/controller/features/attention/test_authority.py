@@ -18,7 +18,7 @@ from federation.events.identifiers import Key
 from federation.rules.authority import next_authority_record
 from federation.state.conflicts import build_conflict_record
 from federation.writes.lost_changes import write_deletion_conflicts
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -73,7 +73,7 @@ def test_conflict_has_an_item_from_recording_until_resolution() -> None:
 def test_conflict_with_a_deletion_reports_whether_the_resource_exists() -> None:
     root, zone = tree()
     key = Key(ZONE, "policies/p1", EXISTENCE)
-    zone.submit(lambda p: p.write(*key, facts_pb2.Existence(exists=False), principal="user:x"))
+    zone.submit(lambda p: p.write(*key, records_pb2.Existence(exists=False), principal="user:x"))
     root.now_ms += 1
     root.write_policy(ZONE, "v1", unconfirmed=True)
     zone.receive_from(root)

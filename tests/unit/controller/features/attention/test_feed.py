@@ -43,7 +43,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect, Key
 from federation.writes.domains import DomainDeclaration, declare_domain
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import (
     attention_pb2,
     authority_pb2,
@@ -132,7 +132,7 @@ async def troubled(root: Controller) -> None:
         await write(root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0")))
     waiver = drift_pb2.DriftWaiver(field="components.app.target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
-    await write(root, "nodes/waived", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
+    await write(root, "nodes/waived", DRIFT_WAIVER, records_pb2.DriftWaivers(waivers=[waiver]))
     delivery = command_pb2.Delivery(command_id="c1", node="old", state=command_pb2.DELIVERY_STATE_FAILED)
     delivery.update_time.CopyFrom(timestamp(_now_ms()))
     await write(root, "commands/c1/old", DELIVERY, delivery)
@@ -192,7 +192,7 @@ async def test_items_are_raised_and_resolved_as_time_passes(root: Controller) ->
     waiver = drift_pb2.DriftWaiver(field="components.app.target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 1000))
     async with fed(root) as feed:
-        await write(root, "nodes/n1", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
+        await write(root, "nodes/n1", DRIFT_WAIVER, records_pb2.DriftWaivers(waivers=[waiver]))
         await until(lambda: kinds_of(feed) == {"nodes/n1": {WAIVER_EXPIRING}})
         await until(lambda: kinds_of(feed) == {"nodes/n1": {NODE_DRIFT}})
 

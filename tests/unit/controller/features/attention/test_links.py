@@ -29,7 +29,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2, snapshot_pb2
+from souverix.internal.v1 import records_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -47,7 +47,7 @@ def tree() -> tuple[MemoryController, MemoryController, MemoryController]:
 
 def record_link(near: MemoryController, far: str, domain: str, *, down: bool) -> None:
     state = "DOWN" if down else "UP"
-    body = facts_pb2.PeerLink(
+    body = records_pb2.PeerLink(
         state=f"PEER_LINK_STATE_{state}",
         reason="connection_lost" if down else "connection_detected",
         last_heard_time=timestamp(near.now_ms - 5000),

@@ -59,7 +59,7 @@ from federation.events.aspects import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import attestation_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2, reconnect_pb2
 from tests.components import app, running_app
@@ -77,8 +77,8 @@ class Node:
         self.root = root_controller()
         self.history_reads = 0
         self._histories = Histories(self.root.state)
-        self.put(EXISTENCE, facts_pb2.Existence(exists=True))
-        self.put(PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+        self.put(EXISTENCE, records_pb2.Existence(exists=True))
+        self.put(PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1))
 
     def put(self, aspect: Aspect[Any], body: Any, domain: str = ROOT, subject: str = NODE) -> None:
         self.root.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:test"))
@@ -167,7 +167,7 @@ def test_new_or_healthy_node_has_no_conditions(node: Node) -> None:
 
 def test_deleted_or_unknown_node_has_no_conditions(node: Node) -> None:
     node.link(Mode.DISCONNECTED)
-    node.put(EXISTENCE, facts_pb2.Existence(exists=False))
+    node.put(EXISTENCE, records_pb2.Existence(exists=False))
     assert node.check() == CheckResult()
     sources = SourceEvaluator(root_controller().state, lambda *_: [], LIMITS, ROOT, count_nodes=lambda _: 0)
     assert sources.evaluate(NODE) == (NODE, CheckResult())
@@ -301,7 +301,7 @@ def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node
         drift_pb2.DriftWaiver(field=field, reason="r", any_value=True, expire_time=timestamp(at_ms))
         for field, at_ms in (("components.app.target_version", end_ms), ("components.app.configuration", START_MS + 5))
     ]
-    node.put(DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
+    node.put(DRIFT_WAIVER, records_pb2.DriftWaivers(waivers=waivers))
     assert node.check().conditions == ()
     assert node.check(notice_ms - 1) == CheckResult((), notice_ms)
     found = node.only(WAIVER_EXPIRING, notice_ms)
@@ -409,9 +409,9 @@ def test_unconfirmed_wipe_is_reported_immediately(node: Node) -> None:
 def test_node_claimed_by_two_domains_is_reported_from_the_later_claim(node: Node) -> None:
     node.root.declare("edge-a1", ROOT)
     node.root.now_ms += 5
-    moved = facts_pb2.Placement(domain="edge-a1", epoch=2, moved_from_domain=ROOT)
+    moved = records_pb2.Placement(domain="edge-a1", epoch=2, moved_from_domain=ROOT)
     node.put(PLACEMENT, moved, "edge-a1")
-    node.put(EXISTENCE, facts_pb2.Existence(exists=True), "edge-a1")
+    node.put(EXISTENCE, records_pb2.Existence(exists=True), "edge-a1")
     assert node.only(NODE_CLAIMED_TWICE).since_ms == START_MS + 5
 
 

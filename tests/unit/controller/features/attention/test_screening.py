@@ -27,7 +27,7 @@ from controller.fleet.attention.rules import AttentionLimits, AttentionWeights
 from controller.fleet.attention.signals import Signals
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.components import running_app
 from tests.examples import examples
@@ -167,8 +167,8 @@ def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
 
 
 NODES = [f"nodes/n{number}" for number in range(300)]
-EXISTS = (EXISTENCE, facts_pb2.Existence(exists=True))
-PLACED = (PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+EXISTS = (EXISTENCE, records_pb2.Existence(exists=True))
+PLACED = (PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1))
 
 
 def report(health: Any = node_pb2.RUNTIME_HEALTH_OK, battery_pct: int = 50) -> tuple[Aspect, Any]:

@@ -16,7 +16,7 @@ from federation.events import aspects
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.events.merge import compute_etag
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.components import app
 from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
@@ -117,7 +117,9 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> No
 async def test_restored_placement_gets_the_next_epoch(pair: Pair) -> None:
     key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
     conflict = await pair.disagree(
-        key, facts_pb2.Placement(domain="edge-zone-a1", epoch=4), facts_pb2.Placement(domain="edge-zone-a1", epoch=2)
+        key,
+        records_pb2.Placement(domain="edge-zone-a1", epoch=4),
+        records_pb2.Placement(domain="edge-zone-a1", epoch=2),
     )
     await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
     assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]

@@ -15,7 +15,7 @@ from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import LINK_STATE
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
@@ -62,7 +62,7 @@ async def test_node_availability_is_unknown_during_controller_outages(root: Cont
     await report(root, live, LINK_STATE)
     for hours in (3, 1):
         end_ms = wall_clock_ms() - hours * HOUR_MS
-        outage = facts_pb2.ControllerOutage(start_time=timestamp(end_ms - HOUR_MS // 2), end_time=timestamp(end_ms))
+        outage = records_pb2.ControllerOutage(start_time=timestamp(end_ms - HOUR_MS // 2), end_time=timestamp(end_ms))
         await root.replica.journal().submit(
             lambda p, outage=outage: p.write(*KEY, outage, principal="controller:x")  # type: ignore[misc]
         )

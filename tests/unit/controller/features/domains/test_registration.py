@@ -17,7 +17,7 @@ from controller.fleet.trust import trust_key
 from controller.pki.signing import Ed25519Signer
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
 from federation.writes.domains import full_autonomy
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, domain_pb2, signing_key_pb2

@@ -19,7 +19,7 @@ from controller.rpc.calls import as_rejection
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.node.link import renewing
 from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.link.renewing import Renewer
@@ -198,7 +198,7 @@ async def test_child_domain_client_cannot_get_a_parent_domain_certificate(zone: 
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = DOMAIN
         await Stub(channel).CreateDomain(creation)
-    known = facts_pb2.CertificateAuthority(domain="region-a", certificates=[to_der(below.certificate)])
+    known = records_pb2.CertificateAuthority(domain="region-a", certificates=[to_der(below.certificate)])
     await zone.replica.journal().submit(
         lambda p: p.write("region-a", "domains/region-a", CERTIFICATE_AUTHORITY, known, principal="user:test")
     )

@@ -23,7 +23,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_MANUFACTURER
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2, nodelink_pb2
-from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.ca import new_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der

@@ -15,7 +15,7 @@ from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT, controller_below
 from tests.unit.controller.features.graph.graph_steps import (
@@ -280,8 +280,8 @@ async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(t
 
         def write(p: Proposal) -> None:
             for aspect, body in (
-                ("existence", facts_pb2.Existence(exists=True)),
-                ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
+                ("existence", records_pb2.Existence(exists=True)),
+                ("placement", records_pb2.Placement(domain=ROOT, epoch=1)),
                 ("node_spec", node_pb2.NodeSpec()),
             ):
                 p.write(ROOT, "nodes/far", ASPECTS[aspect], body, principal="user:a")

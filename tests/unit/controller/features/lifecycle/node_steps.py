@@ -11,7 +11,7 @@ from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
@@ -33,8 +33,8 @@ async def submit(controller: Controller, *decisions: Callable[[Proposal], object
 def create(proposal: Proposal, node: str) -> None:
     provisioning = lifecycle_pb2.LifecycleState(phase=LifecycleStage.PROVISIONING.phase)
     for aspect, body in (
-        ("existence", facts_pb2.Existence(exists=True)),
-        ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
+        ("existence", records_pb2.Existence(exists=True)),
+        ("placement", records_pb2.Placement(domain=ROOT, epoch=1)),
         ("lifecycle", provisioning),
     ):
         proposal.write(ROOT, f"nodes/{node}", ASPECTS[aspect], body, principal="user:test")

@@ -16,7 +16,7 @@ from federation.events import aspects
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.files import ReloadedCredentials
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.certificates import CertificateTree
@@ -46,7 +46,7 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
         await asyncio.gather(task, return_exceptions=True)
 
 
-def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
+def commands(controller: Controller) -> list[records_pb2.CommandRecord]:
     state = controller.replica.state
     keys = (Key(ROOT, subject, COMMAND) for subject in state.iter_subjects(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]

@@ -13,7 +13,7 @@ from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key
 from federation.events.aspects import DESIRED_STATE, PLACEMENT, POLICY
 from federation.events.identifiers import Key
 from federation.writes import moves
-from souverix.internal.v1.facts_pb2 import CertificateAuthority, Placement
+from souverix.internal.v1.records_pb2 import CertificateAuthority, Placement
 from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key

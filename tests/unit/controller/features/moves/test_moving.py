@@ -20,8 +20,8 @@ from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
 from federation.events.identifiers import Key
 from federation.state.moves import get_known_moves, move_key, read_reply, reply_key
-from souverix.internal.v1.facts_pb2 import EnrollmentRecord
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
+from souverix.internal.v1.records_pb2 import EnrollmentRecord
 from souverix.v1 import access_pb2, connectivity_pb2, enrollment_pb2, move_pb2, node_pb2, options_pb2, replica_pb2
 from tests.components import app
 from tests.unit.controller.features.moves.moving_zone import (

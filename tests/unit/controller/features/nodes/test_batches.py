@@ -10,7 +10,7 @@ from controller.features.nodes.batches import MAX_ITEMS
 from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext, item_request_id
 from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, node_pb2
 from tests.components import app
 from tests.unit.controller.harness import Controller
@@ -212,7 +212,7 @@ async def test_reexecuted_batch_reports_only_its_last_attempt(
     async def execute_twice(call: WriteCall) -> LocalWriteResult | ForwardedWriteResult:
         def decide(context: WriteContext) -> None:
             mark = context.proposal.mark()
-            gone = facts_pb2.Existence(exists=False)
+            gone = records_pb2.Existence(exists=False)
             context.write(call.domain, "nodes/n0", EXISTENCE, gone)
             call.decide(context)
             context.proposal.revert(mark)

@@ -9,7 +9,7 @@ from federation.events.aspects import LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
@@ -22,8 +22,8 @@ UNSPECIFIED = connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
 
 def write_node(proposal: Proposal, domain: str) -> None:
     for aspect, body in (
-        ("existence", facts_pb2.Existence(exists=True)),
-        ("placement", facts_pb2.Placement(domain=domain, epoch=1)),
+        ("existence", records_pb2.Existence(exists=True)),
+        ("placement", records_pb2.Placement(domain=domain, epoch=1)),
         ("node_spec", node_pb2.NodeSpec()),
     ):
         proposal.write(domain, "nodes/n1", ASPECTS[aspect], body, principal="user:a")

@@ -11,7 +11,7 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController
@@ -53,8 +53,8 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(tm
             lambda p: [
                 p.write("edge-a1", NODE, ASPECTS[aspect], body, principal="user:alice")
                 for aspect, body in (
-                    ("existence", facts_pb2.Existence(exists=True)),
-                    ("placement", facts_pb2.Placement(domain="edge-a1", epoch=1)),
+                    ("existence", records_pb2.Existence(exists=True)),
+                    ("placement", records_pb2.Placement(domain="edge-a1", epoch=1)),
                     ("node_spec", node_pb2.NodeSpec(region="north")),
                 )
             ]

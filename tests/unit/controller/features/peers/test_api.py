@@ -15,7 +15,7 @@ from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.internal.v1.bundle_pb2 import Manifest
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
 from tests.unit.controller.harness import Controller, as_caller
@@ -59,11 +59,11 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
     for node in ("n1", "n2"):
         at = f"nodes/{node}"
-        await zone.write(Key("edge-zone-a1", at, EXISTENCE), facts_pb2.Existence(exists=True))
-        placement = facts_pb2.Placement(domain="edge-zone-a1", epoch=1)
+        await zone.write(Key("edge-zone-a1", at, EXISTENCE), records_pb2.Existence(exists=True))
+        placement = records_pb2.Placement(domain="edge-zone-a1", epoch=1)
         await zone.write(Key("edge-zone-a1", at, PLACEMENT), placement)
     gone = Key("edge-zone-a1", "nodes/n2", EXISTENCE)
-    await zone.write(gone, facts_pb2.Existence(exists=False))
+    await zone.write(gone, records_pb2.Existence(exists=False))
     await region.receive_from(zone)
     await top.receive_from(region)
 
@@ -82,7 +82,7 @@ async def test_streams_report_received_and_applied_positions_and_blockers(
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
-    await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
+    await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), records_pb2.Existence(exists=True))
     for commit in await zone.replica.read_commits(0, 1 << 20):
         for run in commit.runs:
             if run.stream.controller == zone.name:
@@ -139,7 +139,7 @@ async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
     federation: Federation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
-    await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
+    await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), records_pb2.Existence(exists=True))
     manifest = Manifest(audience=top.name, create_time={"seconds": 5})
     zone.host.get(BundleMethods).ledger.record_export(manifest)
     zone.scripted.views = [view(phase=SyncPhase.CLOSED, debt=None)]

@@ -13,7 +13,7 @@ from controller.features.rollouts.coalescing import is_routine_progress
 from controller.features.rollouts.counts import ACTIVE, FAILED, NODE_STATES, Counts, count_nodes
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.verdict import explain_unfinished_wave
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutWave
 
 OLD = RolloutRun(waves=[Counts(ready=2, updating=2, succeeded=1)], used=2, needed=2, reason="4 left")

@@ -11,7 +11,7 @@ from controller.features.rollouts.progress import MAX_CANARIES, advance_waves
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.rollouts.runs import DomainRun
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 

@@ -24,7 +24,7 @@ from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import advice_pb2, audit_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT
@@ -101,7 +101,7 @@ async def test_a_deleted_node_frees_its_slot(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, max_unavailable=1)
     await until(lambda: updating(controller) == ["n1"])
-    await controller.write(Key(ROOT, "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=False))
+    await controller.write(Key(ROOT, "nodes/n1", EXISTENCE), records_pb2.Existence(exists=False))
     await update(controller, "n2")
 
 

@@ -12,7 +12,7 @@ from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.run import NextRun, RolloutTreeView, mark_unreachable, next_run, read_tree_view
 from controller.fleet.rollouts.runs import DomainRun
-from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutAccount, RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 from tests.federation_fixture import ROOT, root_controller
 

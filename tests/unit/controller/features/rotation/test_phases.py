@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 
 from hypothesis import given
 from hypothesis import strategies as st
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
 
 from controller.features.rotation import phases
 from controller.features.rotation.phases import RotationPhase, RotationStep
 from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, to_der
 from souverix.trust.keys import new_tls_key

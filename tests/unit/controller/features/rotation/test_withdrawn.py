@@ -8,7 +8,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from souverix.internal.v1.facts_pb2 import TrustReport
 
 from controller.auth.key_proofs import create_proof
 from controller.features.rotation.status import build_rotation_status, read_pending_csr, report_key
@@ -18,6 +17,7 @@ from federation.writes.proposal import Proposal
 from souverix.client import Context
 from souverix.client.client import create_renewer
 from souverix.internal.v1 import sync_pb2_grpc
+from souverix.internal.v1.records_pb2 import TrustReport
 from souverix.node.join import _is_ca_rotated_out
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog

@@ -24,7 +24,7 @@ from controller.replica.journal import RebuildRequired
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.secret_messages import check_domain_key, desired_state_digest
 from souverix.trust.secret_values import compute_secret_id, decrypt_secrets, encrypt_secret
@@ -219,7 +219,7 @@ async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: T
 
 async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree: Tree) -> None:
     root = tree["global"]
-    seal = facts_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation="f")
+    seal = records_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation="f")
     await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)
     await until(lambda: count_exclusions(root.state, "global"), "the revocation")
     revocation = signing_key_pb2.RevokeControllerRequest(controller="a-control", reason="stolen")

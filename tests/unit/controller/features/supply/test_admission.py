@@ -17,7 +17,7 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, EXISTENCE, INVENTORY, SUPPLY_POLICY
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import (
     artifact_pb2,
     attention_pb2,
@@ -168,7 +168,7 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, 
             parent.submit(lambda p: p.write("global", subject, aspect, body, principal="user:t"))
 
         write(SUPPLY_POLICY, "domains/global", believed)
-        write(EXISTENCE, "artifacts/r", facts_pb2.Existence(exists=True))
+        write(EXISTENCE, "artifacts/r", records_pb2.Existence(exists=True))
         write(ARTIFACT, "artifacts/r", declared)
         await hand_over(parent, zone)
         request = node_pb2.CreateNodeRequest(domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec())

@@ -16,7 +16,7 @@ from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, find_release_
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, EXISTENCE, INVENTORY, NODE_SPEC, RELEASE_CLAIM
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     artifact_pb2,
@@ -96,7 +96,7 @@ async def delete(at: Controller, name: str, *, force: bool = False) -> None:
 
 async def write_unchecked(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
     domain, id_ = name.split("/")
-    await at.write(Key(domain, f"artifacts/{id_}", EXISTENCE), facts_pb2.Existence(exists=True))
+    await at.write(Key(domain, f"artifacts/{id_}", EXISTENCE), records_pb2.Existence(exists=True))
     await at.write(Key(domain, f"artifacts/{id_}", ARTIFACT), spec)
 
 
@@ -187,9 +187,9 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
         await create(zone, "za/app", release(A))
         subject = next(zone.state.iter_subjects("za", "releases"))
         for key, body in (
-            (Key("za", f"artifacts/{other_id}", EXISTENCE), facts_pb2.Existence(exists=True)),
+            (Key("za", f"artifacts/{other_id}", EXISTENCE), records_pb2.Existence(exists=True)),
             (Key("za", f"artifacts/{other_id}", ARTIFACT), release(B)),
-            (Key("za", subject, RELEASE_CLAIM), facts_pb2.ReleaseClaim(component="app", version="2.0", digest=B)),
+            (Key("za", subject, RELEASE_CLAIM), records_pb2.ReleaseClaim(component="app", version="2.0", digest=B)),
         ):
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)

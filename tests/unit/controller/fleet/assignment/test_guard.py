@@ -8,7 +8,7 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
 from federation.events.aspects import ARTIFACT, EXISTENCE
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.unit.controller.fleet.assignment.assigned_node import DOWN, V1, V2, V3, Site, running, spec
 
@@ -20,7 +20,7 @@ def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
     artifact = artifact_pb2.ArtifactSpec(
         component="sip", version="2.0", digest=f"sha256:{'0' * 64}", irreversible_reason="new schema"
     )
-    site.write(EXISTENCE, facts_pb2.Existence(exists=True), "artifacts/sip")
+    site.write(EXISTENCE, records_pb2.Existence(exists=True), "artifacts/sip")
     site.write(ARTIFACT, artifact, "artifacts/sip")
     return site
 

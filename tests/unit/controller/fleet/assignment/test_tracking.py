@@ -12,7 +12,7 @@ from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import RolloutRun
 from souverix.v1 import command_pb2, connectivity_pb2
 from souverix.v1.connectivity_pb2 import LinkState
 from tests.federation_fixture import ROOT

@@ -14,7 +14,7 @@ from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.codec import ASPECTS
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.components import APP, app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -53,7 +53,7 @@ def evaluate(controller: MemoryController, spec: artifact_pb2.ArtifactSpec, stat
         spec_digest=spec_digest(spec),
         trust_digest=trust_digest(effective_policy(controller.state, ROOT)),
     )
-    existence = facts_pb2.Existence(exists=True)
+    existence = records_pb2.Existence(exists=True)
     write(controller, f"artifacts/{name}", existence=existence, artifact=spec, artifact_verdict=verdict)
 
 

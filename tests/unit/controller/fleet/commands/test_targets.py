@@ -9,7 +9,7 @@ from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, build_command_f
 from controller.fleet.commands.targets import MAX_TARGETS, delivered_domains, delivering_controller, resolve_targets
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
@@ -18,8 +18,8 @@ def create(controller: MemoryController, domain: str, *nodes: str, exists: bool 
     def decide(proposal: object) -> None:
         for node in nodes:
             for aspect, body in (
-                (EXISTENCE, facts_pb2.Existence(exists=exists)),
-                (PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1)),
+                (EXISTENCE, records_pb2.Existence(exists=exists)),
+                (PLACEMENT, records_pb2.Placement(domain=domain, epoch=1)),
             ):
                 proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")  # type: ignore[attr-defined]
 

@@ -8,7 +8,7 @@ from controller.fleet.commands.delivery import Delivery, DeliveryState, Delivery
 from controller.fleet.commands.issuing import build_command_facts
 from controller.fleet.commands.messages import build_command_view, delivery_to_message, get_delivery_key
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
@@ -31,7 +31,7 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
 
 
 def cancel(controller: MemoryController, domain: str, reason: str, principal: str) -> None:
-    asked = facts_pb2.CancelRequest(command_id="c1", reason=reason)
+    asked = records_pb2.CancelRequest(command_id="c1", reason=reason)
     controller.submit(lambda p: p.write(domain, "commands/c1", COMMAND_CANCEL, asked, principal=principal))
 
 

@@ -18,7 +18,7 @@ from controller.fleet.connectivity.peer_links import (
     PeerLinks,
     PeerLinkState,
 )
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 UP, DOWN, SCHEDULED = PeerLinkState.UP, PeerLinkState.DOWN, PeerLinkState.SCHEDULED
 E = PeerEvidence
@@ -49,7 +49,7 @@ def test_transition_for_every_state_and_evidence(state: PeerLinkState, evidence:
 
 def test_state_values_match_the_wire_format() -> None:
     assert {s.name: int(s) for s in (UP, DOWN)} == {
-        name.removeprefix("PEER_LINK_STATE_"): number for name, number in facts_pb2.PeerLinkState.items() if number
+        name.removeprefix("PEER_LINK_STATE_"): number for name, number in records_pb2.PeerLinkState.items() if number
     }
 
 

@@ -22,7 +22,7 @@ from controller.fleet.state_view import timestamp
 from federation.errors import WrongState
 from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, JOIN_TOKEN, PLACEMENT
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -127,7 +127,7 @@ def test_unbound_token_admits_only_new_nodes(zone: Zone, aspect: Aspect) -> None
     if aspect == "actual_state":
         zone.write("nodes/n1", aspect, node_pb2.ActualState())
     elif aspect == "existence":  # It is declared, and has not connected yet.
-        zone.write("nodes/n1", aspect, facts_pb2.Existence(exists=True))
+        zone.write("nodes/n1", aspect, records_pb2.Existence(exists=True))
     else:
         zone.comes(zone.token("t0"))
     assert zone.refusal(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
@@ -136,7 +136,7 @@ def test_unbound_token_admits_only_new_nodes(zone: Zone, aspect: Aspect) -> None
 
 def test_unbound_token_cannot_claim_a_node_of_a_subdomain(zone: Zone) -> None:
     region = controller_below(zone.controller, "region-a-control", "region-a")
-    home = facts_pb2.Placement(domain="region-a", epoch=1)
+    home = records_pb2.Placement(domain="region-a", epoch=1)
     seen = node_pb2.ActualState()
     for aspect, body in ((PLACEMENT, home), (ACTUAL_STATE, seen)):
         region.submit(

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from souverix.internal.v1.facts_pb2 import Existence
-
 from controller.fleet.gauges.outbox import publish_reports
 from controller.fleet.twin.progress import find_last_write_ms
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LOCAL_REPORT
 from federation.events.clock import hlc_to_ms
 from federation.writes.proposal import Proposal
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.v1.node_pb2 import ActualState
 from tests.unit.federation.sealed_tree import ZONE, Tree
 from tests.unit.federation.session_wire import connected

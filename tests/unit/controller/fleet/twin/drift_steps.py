@@ -11,7 +11,7 @@ from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -39,8 +39,8 @@ def put(tree: MemoryController, aspect: Aspect, body: Any, subject: str = NODE) 
 
 
 def add_node(tree: MemoryController, subject: str, **spec: Any) -> None:
-    put(tree, EXISTENCE, facts_pb2.Existence(exists=True), subject)
-    put(tree, PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1), subject)
+    put(tree, EXISTENCE, records_pb2.Existence(exists=True), subject)
+    put(tree, PLACEMENT, records_pb2.Placement(domain=ZONE, epoch=1), subject)
     put(tree, NODE_SPEC, node_pb2.NodeSpec(**spec), subject)
 
 
@@ -100,7 +100,7 @@ def stop(tree: MemoryController, *, abort: bool, domain: str = ROOT) -> None:
 
 
 def waive(tree: MemoryController, *waivers: drift_pb2.DriftWaiver) -> None:
-    put(tree, DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
+    put(tree, DRIFT_WAIVER, records_pb2.DriftWaivers(waivers=waivers))
 
 
 def waiver(tree: MemoryController, field: str, **fields: Any) -> drift_pb2.DriftWaiver:

@@ -11,10 +11,10 @@ from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.twin.freshness import PROPAGATION_DELAY_S, Freshness, LiveView
 from controller.fleet.twin.hops import Hop, get_link_key, get_recorded_down_since_ms, hops_between
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
-UP, DOWN = facts_pb2.PEER_LINK_STATE_UP, facts_pb2.PEER_LINK_STATE_DOWN
+UP, DOWN = records_pb2.PEER_LINK_STATE_UP, records_pb2.PEER_LINK_STATE_DOWN
 MINUTE_MS = 60_000
 
 #: How long the controllers have written nothing when a test starts.
@@ -87,7 +87,7 @@ def record_first_sync(writer: MemoryController, hop: Hop) -> None:
 
 
 def record(writer: MemoryController, hop: Hop, state: int, *, heard_ms: int, decided_ms: int) -> None:
-    link = facts_pb2.PeerLink(state=state)  # type: ignore[arg-type]
+    link = records_pb2.PeerLink(state=state)  # type: ignore[arg-type]
     link.last_heard_time.FromMilliseconds(heard_ms)
     link.time.FromMilliseconds(decided_ms)
     writer.submit(lambda p: p.write(*get_link_key(hop), link, principal=f"controller:{writer.name}"))

@@ -13,7 +13,7 @@ from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.components import running_app
 from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller
@@ -24,8 +24,8 @@ NODE = "nodes/n1"
 def create(controller: MemoryController, domain: str) -> None:
     def decide(p: Proposal) -> None:
         for aspect, body in (
-            ("existence", facts_pb2.Existence(exists=True)),
-            ("placement", facts_pb2.Placement(domain=domain, epoch=1)),
+            ("existence", records_pb2.Existence(exists=True)),
+            ("placement", records_pb2.Placement(domain=domain, epoch=1)),
             ("node_spec", node_pb2.NodeSpec(region="north")),
         ):
             p.write(domain, NODE, ASPECTS[aspect], body, principal="user:a")
@@ -107,8 +107,8 @@ def test_proposal_overlay_reads_like_committed_records() -> None:
     root = root_controller()
 
     def decide(p: Proposal) -> None:
-        p.write("global", NODE, EXISTENCE, facts_pb2.Existence(exists=True), principal="u:a")
-        placement = facts_pb2.Placement(domain="global", epoch=1)
+        p.write("global", NODE, EXISTENCE, records_pb2.Existence(exists=True), principal="u:a")
+        placement = records_pb2.Placement(domain="global", epoch=1)
         p.write("global", NODE, PLACEMENT, placement, principal="u:a")
         assert find_node(p, NODE) is None
         assert find_node(p, NODE, within="global") is not None

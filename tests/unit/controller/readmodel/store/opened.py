@@ -13,7 +13,7 @@ from controller.readmodel.store.store import Store
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
@@ -45,9 +45,9 @@ class Log:
     def add_nodes(self, count: int) -> None:
         for number in range(count):
             subject = f"nodes/n{number}"
-            placement = facts_pb2.Placement(domain=ROOT, epoch=1)
+            placement = records_pb2.Placement(domain=ROOT, epoch=1)
             self.write(subject, PLACEMENT, placement, request_id=f"r{number}")
-            self.write(subject, EXISTENCE, facts_pb2.Existence(exists=True))
+            self.write(subject, EXISTENCE, records_pb2.Existence(exists=True))
             self.write(subject, NODE_SPEC, node_pb2.NodeSpec(display_name=f"node {number}"))
 
 

@@ -22,7 +22,7 @@ from controller.readmodel.store.file import StoreBatch, StoreFile
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LIFECYCLE, PLACEMENT, SUPPLY_POLICY
 from federation.events.identifiers import Dot, Key
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import ROOT, controller_below
@@ -47,8 +47,8 @@ def build_report(battery_pct: int, health: str = "OK") -> node_pb2.ActualState:
 
 def place(proposal: Proposal, node: str, domain: str, epoch: int) -> None:
     write = partial(proposal.write, domain, node, principal="user:a")
-    write(PLACEMENT, facts_pb2.Placement(domain=domain, epoch=epoch))
-    write(EXISTENCE, facts_pb2.Existence(exists=True))
+    write(PLACEMENT, records_pb2.Placement(domain=domain, epoch=epoch))
+    write(EXISTENCE, records_pb2.Existence(exists=True))
     write(LIFECYCLE, ACTIVE)
     write(INVENTORY, INVENTORY.message(hostname=node))
     write(ACTUAL_STATE, build_report(50))

@@ -23,7 +23,7 @@ from federation.state.commands import Gap, RowKey, format_row_key
 from federation.state.state import FederationState
 from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import command_pb2
 from tests.clock import virtual_clock
 from tests.examples import examples
@@ -49,7 +49,7 @@ def write(log: Log, *subjects: str) -> None:
         if node:
             log.write(subject, DELIVERY, command_pb2.Delivery(command_id=command_id, node=node[0]))
         else:
-            log.write(subject, COMMAND, facts_pb2.CommandFact(command_id=command_id))
+            log.write(subject, COMMAND, records_pb2.CommandRecord(command_id=command_id))
 
 
 async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
@@ -188,7 +188,7 @@ Record = frozenset[str] | tuple[str, int]
 def draft_record(record: Record, is_concurrent: bool, proposal: Proposal) -> None:
     context = () if is_concurrent else None
     if isinstance(record, frozenset):
-        fact = facts_pb2.CommandFact(command_id="a", nodes=sorted(record))
+        fact = records_pb2.CommandRecord(command_id="a", nodes=sorted(record))
         proposal.write(ROOT, "commands/a", COMMAND, fact, principal="a", context=context)
     else:
         node, state = record
@@ -244,7 +244,7 @@ def draft_changes(changes: list[Change], proposal: Proposal) -> None:
     for domain, command_id, record, is_concurrent in changes:
         subject, context = f"commands/{command_id}", () if is_concurrent else None
         if isinstance(record, frozenset):
-            fact = facts_pb2.CommandFact(nodes=sorted(record), target_count=len(DOMAINS))
+            fact = records_pb2.CommandRecord(nodes=sorted(record), target_count=len(DOMAINS))
             proposal.write(domain, subject, COMMAND, fact, principal="a", context=context)
         else:
             delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(record[1]))

@@ -8,7 +8,7 @@ from pathlib import Path
 from controller.features.conflicts.api import build_conflict_message
 from federation.events import aspects
 from federation.state.table import SubjectTable
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from tests.federation_fixture import ROOT
 from tests.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened
@@ -27,7 +27,7 @@ def test_index_of_a_run_record_is_linear_in_its_domains() -> None:
 async def test_only_the_owners_record_of_a_job_stays_in_memory(path: Path, log: Log) -> None:
     inherited, owned = "jobruns/parent.restart", f"jobruns/{ROOT}.restart"
     for subject in (inherited, owned):
-        log.write(subject, aspects.ROLLOUT_RUN, facts_pb2.RolloutRun(revision="1"))
+        log.write(subject, aspects.ROLLOUT_RUN, records_pb2.RolloutRun(revision="1"))
     for _ in ("replay", "restart"):
         opened = Opened(path, log, max_hot_subjects=0)
         await opened.open()
@@ -40,7 +40,7 @@ async def test_only_the_owners_record_of_a_job_stays_in_memory(path: Path, log: 
 async def test_values_of_a_resolved_conflict_are_read_from_the_store(path: Path, log: Log) -> None:
     event = event_pb2.Event()
     event.policy.version = "overruled"
-    record = facts_pb2.ConflictRecord(conflict_id="c1", domain=ROOT, subject="policies/base", aspect=aspects.POLICY)
+    record = records_pb2.ConflictRecord(conflict_id="c1", domain=ROOT, subject="policies/base", aspect=aspects.POLICY)
     record.siblings.add(controller="a", incarnation="1", sequence=1, event=event.SerializeToString())
     log.write("conflicts/c1", aspects.CONFLICT, record)
     for _ in ("replay", "restart"):

@@ -10,7 +10,7 @@ from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.readmodel.store.column_parts import ColumnChanges
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
 from tests.federation_store import contents
@@ -65,7 +65,7 @@ async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Log) 
     log.write("nodes/n1", INVENTORY, large)
     active = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE)
     log.write("nodes/n1", LIFECYCLE, active)
-    log.write("nodes/n2", EXISTENCE, facts_pb2.Existence(exists=False))
+    log.write("nodes/n2", EXISTENCE, records_pb2.Existence(exists=False))
     log.write("nodes/n2", LINK_STATE, connectivity_pb2.LinkState())
     await stored(path, log)
     again = Opened(path, log)

@@ -13,7 +13,7 @@ from controller.sync.bundle.required_content import find_required_content
 from federation.errors import NotFound
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
@@ -23,7 +23,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
 
 ZONE = "edge-a1"
-EXISTS = facts_pb2.Existence(exists=True)
+EXISTS = records_pb2.Existence(exists=True)
 
 
 def digest(number: int) -> str:
@@ -49,7 +49,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
                 root,
                 domain,
                 f"nodes/pump-{domain}",
-                placement=facts_pb2.Placement(domain=domain, epoch=1),
+                placement=records_pb2.Placement(domain=domain, epoch=1),
                 desired_state=node_pb2.DesiredState(components=app(version)),
             )
         assert collect_payload_digests(await find_required_content(root.replica.state, ZONE)) == {digest(0), digest(2)}
