@@ -1,4 +1,4 @@
-"""Checks that the protobuf contract is compatible with its baseline, and that the baseline has all facts that decide
+"""Checks that the protobuf contract is compatible with its baseline, and that the baseline has all records that decide
 about other events (docs/develop/code.md).
 
 The baseline is the last commit that changed `proto/BASELINE`. Unlike a recorded hash, this survives a rebase.
@@ -53,7 +53,7 @@ def main() -> int:
     early = sorted(each for each in DECIDING - ONLY_READ if f" {each} = " not in known)
     if early:
         print(
-            f"{', '.join(early)}: the baseline does not know these facts, which decide about other events. Read "
+            f"{', '.join(early)}: the baseline does not know these records, which decide about other events. Read "
             "them in this release, name them in ONLY_READ, and write them in the next one"
         )
         return 1

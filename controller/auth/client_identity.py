@@ -533,8 +533,8 @@ def build_trust_bundle(state_view: StateView, credentials: Credentials) -> Trust
             to_der(certificate) for certificate in credentials.certificates[1:] if certificate not in credentials.roots
         )
     if (root_trust := read_root_trust(state_view, domain)) is not None:
-        bundle.roots.extend(root_trust.fact.roots)
-        bundle.rotations.extend(root_trust.fact.rotations)
+        bundle.roots.extend(root_trust.record.roots)
+        bundle.rotations.extend(root_trust.record.rotations)
     return bundle
 
 

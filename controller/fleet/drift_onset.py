@@ -28,9 +28,9 @@ def find_drift_onset(drift: NodeDrift) -> DriftOnset:
     # Limits are not part of a revision. They apply as soon as the policy is written.
     limit_policies = {violation.policy for violation in violations}
     times_ms += [
-        get_effective_ms(node.facts, policy.key, write)
+        get_effective_ms(node.state_view, policy.key, write)
         for policy in node.desired.policies
-        if policy.name in limit_policies and (write := node.facts.winner(policy.key)) is not None
+        if policy.name in limit_policies and (write := node.state_view.winner(policy.key)) is not None
     ]
     times_ms += [violation.since_time.ToMilliseconds() for violation in violations]
     is_per_node = not sources.isdisjoint((node.subject, *node.assignments.staged))

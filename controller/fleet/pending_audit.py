@@ -98,11 +98,11 @@ class PendingAudit:
             snapshot_pb2.UnauditedEvent(**group._asdict(), count=tally.count, example=tally.example)
             for group, tally in self.unaudited.items()
         ]
-        return snapshot_pb2.UnauditedEvents(facts=events).SerializeToString()
+        return snapshot_pb2.UnauditedEvents(records=events).SerializeToString()
 
     def restore(self, data: bytes) -> None:
         """Restores the counts from a snapshot."""
-        for event in snapshot_pb2.UnauditedEvents.FromString(data).facts:
+        for event in snapshot_pb2.UnauditedEvents.FromString(data).records:
             group = UnauditedGroup(event.action, event.domain, event.controller, event.reason)
             self.unaudited[group] = UnauditedCount(event.count, event.example)
 

@@ -59,7 +59,7 @@ def write_replacement(
 
 def replace_cas(trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int) -> CertificateAuthority:
     """Builds a CA record that looks like a finished rotation to `ca`, which nodes and children already handle."""
-    ca_record = deepcopy(trust.fact)
+    ca_record = deepcopy(trust.record)
     ca_record.certificates[:] = [to_der(ca)]
     for certificate in trust.certificates:
         if not trust.is_withdrawn(certificate):

@@ -77,9 +77,9 @@ class WithdrawnCa(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DomainTrust:
-    """A domain's parsed CA record. `fact` is shared through a cache and must not be modified."""
+    """A domain's parsed CA record. `record` is shared through a cache and must not be modified."""
 
-    fact: records_pb2.CertificateAuthority
+    record: records_pb2.CertificateAuthority
     #: The CA certificates, with the issuing CA first. A compromised CA stays listed until its rotation finishes.
     certificates: tuple[x509.Certificate, ...]
     #: The root certificates. Only set in the root domain, starting with the first root rotation.
@@ -88,24 +88,24 @@ class DomainTrust:
     withdrawn: dict[bytes, WithdrawnCa]
 
     @classmethod
-    def parse(cls, fact: records_pb2.CertificateAuthority) -> DomainTrust:
+    def parse(cls, record: records_pb2.CertificateAuthority) -> DomainTrust:
         """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
             compute_certificate_key_hash(certificate): WithdrawnCa(
                 certificate, optional_ms(entry, "withdraw_time"), optional_ms(entry, "compromise_time")
             )
-            for entry in fact.withdrawn[-MAX_WITHDRAWN:]
-            for certificate in _parse_certificates([entry.certificate], fact.domain)
+            for entry in record.withdrawn[-MAX_WITHDRAWN:]
+            for certificate in _parse_certificates([entry.certificate], record.domain)
         }
         certificates, roots = (
-            tuple(_parse_certificates(encoded, fact.domain)) for encoded in (fact.certificates, fact.roots)
+            tuple(_parse_certificates(encoded, record.domain)) for encoded in (record.certificates, record.roots)
         )
-        return cls(fact, certificates, roots, withdrawn)
+        return cls(record, certificates, roots, withdrawn)
 
     @property
     def rotation(self) -> rotation_pb2.RotationState:
         """The current or most recent rotation. Its ID is empty if there has never been one."""
-        return self.fact.rotation
+        return self.record.rotation
 
     @property
     def is_rotating(self) -> bool:
@@ -247,7 +247,7 @@ def build_revoked_record(trust: DomainTrust, compromised_ms: int, now_ms: int) -
 
     A rotation in progress ends, because its next key is on the revoked host too, and must not be signed.
     """
-    record = deepcopy(trust.fact)
+    record = deepcopy(trust.record)
     withdraw_compromised(record, trust, trust.certificates, compromised_ms)
     finished = rotation_pb2.ROTATION_PHASE_FINISHED
     record.rotation.CopyFrom(rotation_pb2.RotationState(id=f"revoked-{now_ms}", phase=finished))
@@ -257,20 +257,20 @@ def build_revoked_record(trust: DomainTrust, compromised_ms: int, now_ms: int) -
 
 
 def audit_record(
-    fact: records_pb2.CertificateAuthority, principal: str, source: str, left_behind: str = ""
+    record: records_pb2.CertificateAuthority, principal: str, source: str, left_behind: str = ""
 ) -> audit_pb2.AuditRecord:
     """Builds the audit entry for publishing a CA record. `left_behind` lists the members that missed the rotation."""
     details = {
-        "fingerprints": " ".join(hashlib.sha256(der).hexdigest() for der in fact.certificates),
-        "roots": " ".join(hashlib.sha256(der).hexdigest() for der in fact.roots),
-        "rotation": fact.rotation.id,
-        "phase": fact.rotation.id and enum_field_name(fact.rotation, "phase"),
+        "fingerprints": " ".join(hashlib.sha256(der).hexdigest() for der in record.certificates),
+        "roots": " ".join(hashlib.sha256(der).hexdigest() for der in record.roots),
+        "rotation": record.rotation.id,
+        "phase": record.rotation.id and enum_field_name(record.rotation, "phase"),
         "left_behind": left_behind,
     }
     return audit_pb2.AuditRecord(
         principal=principal,
         action="certificate_authority.published",
-        resource=f"domains/{fact.domain}",
+        resource=f"domains/{record.domain}",
         source=source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         details={name: value for name, value in details.items() if value},

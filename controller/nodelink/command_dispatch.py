@@ -37,7 +37,7 @@ from controller.fleet.commands.delivery import Delivery, DeliveryTarget, Semanti
 from controller.fleet.commands.messages import (
     CommandForNodes,
     answer_from_result,
-    command_from_fact,
+    command_from_record,
     delivery_from_message,
     delivery_to_message,
     get_command_subject,
@@ -84,7 +84,7 @@ MAX_INPUTS_PER_ROUND = 256
 MAX_INBOX = 50_000
 
 #: Number of command and delivery records to read before yielding to other tasks.
-FACTS_PER_SLICE = 500
+RECORDS_PER_SLICE = 500
 
 
 class Dispatcher:
@@ -207,7 +207,7 @@ class Dispatcher:
             if command_seen is not None:
                 effects += deliverer.step(command_seen, self._clock.now_ms())
                 read_count += 1 + len(command_seen.command.nodes)
-            if read_count >= FACTS_PER_SLICE:
+            if read_count >= RECORDS_PER_SLICE:
                 read_count = 0
                 await asyncio.sleep(0)
         for link in filter(self._can_send_commands, self._links):
@@ -246,7 +246,7 @@ class Dispatcher:
                 item = replace(item, recorded=record[0] if record else None)
             yield item
         read_count = 0
-        while self._changed_commands and read_count < FACTS_PER_SLICE:
+        while self._changed_commands and read_count < RECORDS_PER_SLICE:
             domain, command_id = self._changed_commands.popleft()
             command_seen = self._load_command(domain, command_id, journal, {})
             if command_seen is not None:
@@ -329,7 +329,7 @@ class Dispatcher:
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
-        command = command_from_fact(domain, write.body(), hlc_to_ms(write.hlc))
+        command = command_from_record(domain, write.body(), hlc_to_ms(write.hlc))
         recorded_deliveries: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
             record = self._load_delivery(DeliveryTarget(domain, command_id, node))

@@ -33,7 +33,7 @@ from controller.nodelink.link import Link
 from controller.nodelink.links import RETIME_FACTOR, Links
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
+from controller.replica.retrying_commits import MAX_SUBMISSION_RECORDS, commit
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
@@ -237,7 +237,7 @@ class ConnectivityRecorder:
         while True:
             self._wake_event.clear()
             now_s = time.monotonic()
-            while now_s < end_s and (due := self._queue.pop_due(now_s, MAX_SUBMISSION_FACTS)):
+            while now_s < end_s and (due := self._queue.pop_due(now_s, MAX_SUBMISSION_RECORDS)):
                 await commit(journal, lambda proposal, due=due: self._draft_changes(proposal, due))  # type: ignore[misc]
                 # Sleep until the token bucket refills; there is no event to wait for.
                 while not self._commit_limiter.take(now_s := time.monotonic()):  # noqa: ASYNC110

@@ -163,7 +163,7 @@ def _iter_assignment_inputs(node: AssignedNode) -> Iterator[bytes]:
     """Yields the parts of a node's assignment that affect its drift, serialized for hashing."""
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
-    assignment = (node.facts, node.domain, node.subject, node.record)
+    assignment = (node.state_view, node.domain, node.subject, node.record)
     yield bytes([record.is_in_transit(*assignment), record.has_revoked_writer(*assignment), *is_selected])
     yield record.get_assignment_cache_key(node.record)
 

@@ -117,7 +117,7 @@ _Summaries = dict[str, tuple[NodeSummary | None, RowInputs]]
 CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
     ACTUAL_STATE: NodeChange.MEASUREMENTS,
     LOCAL_REPORT: NodeChange.MEASUREMENTS,
-    LINK_STATE: NodeChange.FACTS,
+    LINK_STATE: NodeChange.RECORDS,
     NODE_ASSIGNMENT: NodeChange.PROGRESS,
 }
 
@@ -552,7 +552,7 @@ class LiveColumns:
                 changed_subjects.append(subject)
             if (row := self.columns.ids.find_row(node_id)) is not None:
                 rows.append(row)
-        self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
+        self._notify_listeners(np.array(rows, np.int64), NodeChange.RECORDS)
         self._notify_watchers(changed_subjects)
         return changed_subjects
 

@@ -43,7 +43,7 @@ def observe_rows(
         state: The replicated state to read. Evicted nodes stay evicted.
         domain_inputs: Provides the value limits.
         subjects: The nodes that have changed, as "nodes/ID".
-        change: Any combination of a new report (MEASUREMENTS), link state (FACTS) and assignment progress (PROGRESS).
+        change: Any combination of a new report (MEASUREMENTS), link state (Records) and assignment progress (PROGRESS).
 
     Returns:
         The updated rows, and the nodes that need a full read instead.

@@ -49,7 +49,7 @@ MAX_SUBMISSION_BYTES = 256 * 1024
 
 #: Maximum number of records per submission. They are drafted without yielding, which must take much less time than the
 #: lease renewal interval.
-MAX_SUBMISSION_FACTS = 500
+MAX_SUBMISSION_RECORDS = 500
 
 #: Maximum number of commits to re-append per batch. This many single-event commits fit in one new commit.
 REAPPEND_BATCH_COMMITS = 256
@@ -160,7 +160,7 @@ def split_submissions(
     size = 0
     for item in items:
         item_size = size_of(item)
-        if group and (len(group) >= MAX_SUBMISSION_FACTS or size + item_size > max_bytes):
+        if group and (len(group) >= MAX_SUBMISSION_RECORDS or size + item_size > max_bytes):
             yield group
             group, size = [], 0
         group.append(item)

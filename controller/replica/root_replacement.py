@@ -92,7 +92,7 @@ def _build_ca_record(proposal: Proposal, replacement: RootReplacement) -> Certif
     record = replace_cas(trust, ca, f"replaced-{key.key_id}", proposal.wall_ms)
     record.rotation.compromise_time.FromMilliseconds(backup_ms)
     for withdrawal in record.withdrawn:
-        if withdrawal.certificate in trust.fact.certificates:
+        if withdrawal.certificate in trust.record.certificates:
             earlier_ms = withdrawal.compromise_time.ToMilliseconds() or backup_ms
             withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, backup_ms))
     if record.roots and replacement.root_certificate not in record.roots:

@@ -27,7 +27,7 @@ def build_parent_tls(replica: Replica, credentials: Credentials) -> ClientTls:
     own_cas = credentials.ca_chain
     for trust in trust_on_path(replica.state, credentials.identity.domain):
         ca = next(iter(trust.certificates), None)
-        if ca and ca not in own_cas and trust.fact.domain != credentials.identity.domain:
+        if ca and ca not in own_cas and trust.record.domain != credentials.identity.domain:
             with suppress(CertificateRejected):
                 chain = (ca, *resolve_issuer_chain(replica.state, ca, own_cas))
                 credentials.pins.learn(get_ca_refs(verify_ca_chain(chain, credentials.roots, utc_now())))

@@ -49,9 +49,9 @@ def has_all_targets(records: Iterable[Mapping[Aspect, Siblings]]) -> bool:
     """Returns whether a command's records in all known domains name every target, whichever concurrent ones win."""
     known_count, requests = 0, set[tuple[bytes, int]]()
     for record in records:
-        facts = [(write.request_digest, write.unchecked_body()) for write in record.get(COMMAND, ())]
-        known_count += min((len(fact.nodes) for _, fact in facts), default=0)
-        requests.update((digest, fact.target_count) for digest, fact in facts)
+        commands = [(write.request_digest, write.unchecked_body()) for write in record.get(COMMAND, ())]
+        known_count += min((len(command.nodes) for _, command in commands), default=0)
+        requests.update((digest, command.target_count) for digest, command in commands)
     return len(requests) <= 1 and all(count <= known_count for _, count in requests)
 
 

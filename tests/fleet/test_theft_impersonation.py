@@ -281,7 +281,7 @@ def test_a_planted_withdrawn_ca_does_not_outrank_the_zones_children(fleet: Fleet
     assert stolen_ca is not None
     assert trust is not None
     planted = stolen_ca.issue_successor(new_tls_key().public_key(), trust.certificates[0], now)
-    record, pins = deepcopy(trust.fact), CaPins()
+    record, pins = deepcopy(trust.record), CaPins()
     record.withdrawn.add(certificate=to_der(planted)).withdraw_time.FromDatetime(now)
     theft.commit(fleet, region, lambda p: p.write(*trust_key("zone"), record, principal=""))
     false_site = (*get_ca_refs((planted, *stolen_ca.certificates)), CaRef("site", 99, "false"))

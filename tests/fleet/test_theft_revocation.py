@@ -28,7 +28,7 @@ def test_a_revoked_zone_exchanges_nothing_even_if_its_ca_record_returns(fleet: F
 
     root.ctl(REVOKE_ZONE, user=theft.copy_admin(fleet, root))
     assert "compromised" in root.ctl("get rotation zone").out
-    theft.commit(fleet, root, lambda p: p.write(*trust_key("zone"), trust.fact, principal="user:alice"))
+    theft.commit(fleet, root, lambda p: p.write(*trust_key("zone"), trust.record, principal="user:alice"))
     create_policy(root, "global/confidential")
     fleet.advance(seconds=15)
 

@@ -124,7 +124,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
     def change_root_ca(proposal: Proposal) -> None:
         trust = read_domain_trust(proposal, ROOT)
         assert trust is not None
-        record, stolen_ca = deepcopy(trust.fact), trust.certificates[0]
+        record, stolen_ca = deepcopy(trust.record), trust.certificates[0]
         record.rotation.id = "forged"
         record.roots[:] = [to_der(forged_root.certificate)]
         record.certificates[:] = [to_der(forged_root.issue_ca(stolen_ca.public_key(), ROOT, now, generation=1 << 50))]

@@ -202,11 +202,11 @@ class _Newcomers(InProcess):
 
     def state(self) -> object:
         """Returns the values of all tokens and enrollments that change with each write."""
-        facts = self._replica.state
+        state_view = self._replica.state
         return [
-            (subject, kind.etag(facts, DOMAIN, subject))
+            (subject, kind.etag(state_view, DOMAIN, subject))
             for kind in (JoinTokenMethods.kind, EnrollmentMethods.kind)
-            for subject in sorted(facts.iter_subjects(DOMAIN, kind.collection))
+            for subject in sorted(state_view.iter_subjects(DOMAIN, kind.collection))
         ]
 
 

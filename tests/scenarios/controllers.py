@@ -40,13 +40,13 @@ class Output:
 
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self._facts: set[str] = set()
+        self._records: set[str] = set()
         self._numbers: dict[str, str] = {}
 
     def clear(self) -> None:
         """Deletes the output."""
         self.lines.clear()
-        self._facts.clear()
+        self._records.clear()
 
     def tell(self, who: str, what: str) -> None:
         """Adds an action. Incarnations are random, so they are numbered from 2 in order of appearance."""
@@ -57,14 +57,14 @@ class Output:
         )
         self.lines += textwrap.wrap(f"{who:<20} {what}", WIDTH, subsequent_indent=" " * 23, break_on_hyphens=False)
 
-    def tell_facts(self, facts: Collection[str]) -> None:
+    def tell_records(self, records: Collection[str]) -> None:
         """Adds what changed at a controller, without repeating the same change at another one."""
-        for fact in facts:
-            if fact not in self._facts:
-                self.tell("", fact)
-        if not self._facts.isdisjoint(facts):
+        for record in records:
+            if record not in self._records:
+                self.tell("", record)
+        if not self._records.isdisjoint(records):
             self.tell("", "the same as above")
-        self._facts.update(facts)
+        self._records.update(records)
 
 
 class Controller(MemoryController):
@@ -76,7 +76,7 @@ class Controller(MemoryController):
         self.output = output
         #: Domain above -> the last events that are known to be durable there.
         self.durable_above: dict[str, dict[StreamId, int]] = {}
-        self._facts: dict[object, tuple[str, object]] = {}
+        self._records: dict[object, tuple[str, object]] = {}
         self._pending_audit = PendingAudit(self.state)
 
     def tell(self, what: str) -> None:
@@ -94,21 +94,21 @@ class Controller(MemoryController):
         if own:
             self.tell(f"writes {words.events_in(own)}")
         if self.state is not before:
-            self.tell("replays its log, because a new fact concerns events that are in effect")
+            self.tell("replays its log, because a new record concerns events that are in effect")
             self._pending_audit = PendingAudit(self.state)
         elif self.last_applied is not None:
             self._pending_audit.record_commit(self.last_applied)
-        self.tell_facts()
+        self.tell_records()
         if self.state.get_own_incarnation() > self.identity.incarnation:
             self.go_on_after(self.identity.incarnation)
         return value
 
-    def tell_facts(self) -> None:
+    def tell_records(self) -> None:
         """Prints what has changed since the last call."""
-        before, self._facts = self._facts, dict(words.facts(self.state))
-        news = [fact[0] for name, fact in self._facts.items() if before.get(name) != fact]
-        gone = [f"gone: {fact[0]}" for name, fact in before.items() if name not in self._facts]
-        self.output.tell_facts(news + gone)
+        before, self._records = self._records, dict(words.records(self.state))
+        news = [record[0] for name, record in self._records.items() if before.get(name) != record]
+        gone = [f"gone: {record[0]}" for name, record in before.items() if name not in self._records]
+        self.output.tell_records(news + gone)
 
     def set_back(self, end: int) -> None:
         """Restores an earlier copy of the log, with the commits before `end`."""
@@ -116,7 +116,7 @@ class Controller(MemoryController):
         self.identity = Identity(self.name, self.identity.domain, self.state.get_own_incarnation())
         self._pending_audit = PendingAudit(self.state)
         self.tell("starts with an earlier copy of its log")
-        self.tell_facts()
+        self.tell_records()
 
     def start_incarnation(self, incarnation: str) -> None:
         """Continues with the given incarnation."""

@@ -76,8 +76,8 @@ def values(state: FederationState, key: Key, siblings: Siblings) -> str:
     return text
 
 
-def facts(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]:
-    """Returns all facts of a state, in effect or not: what identifies them, their text and their events."""
+def records(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]:
+    """Returns all records of a state, in effect or not: what identifies them, their text and their events."""
     for key, siblings in state.table.items():
         yield key, (values(state, key, siblings), siblings)
     for run in find_unapplied_batches(state):

@@ -162,26 +162,26 @@ class Moving:
             for n in self._nodes
             if (p := PLACEMENT.read(proposal, domain, n)) and (p.domain == domain or domain in table.retired)
         ]
-        facts: dict[Any, Any]
+        records: dict[Any, Any]
         if world.happens(0.4):
             subject, is_deleted = world.chance.choice(POLICIES), world.happens(0.2)
-            facts = {} if is_deleted else {POLICY: policy_pb2.PolicySpec(version=version)}
-            facts[EXISTENCE] = records_pb2.Existence(exists=not is_deleted)
+            records = {} if is_deleted else {POLICY: policy_pb2.PolicySpec(version=version)}
+            records[EXISTENCE] = records_pb2.Existence(exists=not is_deleted)
         elif here and world.happens(0.7):
             subject = world.chance.choice(here)
-            facts = {DESIRED_STATE: node_pb2.DesiredState(target_version=version)}
+            records = {DESIRED_STATE: node_pb2.DesiredState(target_version=version)}
             if writer.domain == domain and world.happens(0.5):
-                facts = {ACTUAL_STATE: node_pb2.ActualState(reported_version=version)}
+                records = {ACTUAL_STATE: node_pb2.ActualState(reported_version=version)}
         else:
             self._nodes.append(subject := f"nodes/moved-{len(self._nodes)}")
-            facts = {
+            records = {
                 EXISTENCE: records_pb2.Existence(exists=True),
                 PLACEMENT: records_pb2.Placement(domain=domain, epoch=1),
                 DESIRED_STATE: node_pb2.DesiredState(target_version=version),
             }
         unconfirmed = not table.is_master_of_record(writer.name, domain)
         write = partial(proposal.write, principal=PRINCIPAL, unconfirmed=unconfirmed)
-        return [(Key(domain, subject, a), write(domain, subject, a, body)) for a, body in facts.items()]
+        return [(Key(domain, subject, a), write(domain, subject, a, body)) for a, body in records.items()]
 
     def _note(self, written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
         self._acknowledged += written or ()

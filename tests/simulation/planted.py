@@ -13,7 +13,7 @@ from unittest.mock import patch
 import controller.fleet.recovery as recovery_module
 import controller.fleet.revisions.history as revision_history
 import controller.pki.storage_cipher as cipher_module
-import federation.state.moves as move_facts_module
+import federation.state.moves as move_records_module
 import federation.state.run_applier as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
@@ -366,7 +366,7 @@ PLANTED: dict[str, PlantedBug] = {
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
     "retired-return": PlantedBug("I22", handshake_module, "close_if_retired", _always(None)),
     "late-declarations-stay": PlantedBug("I23", moves_module, "has_pending_work", _stop_copying_at_the_end),
-    "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_after_cutoff", _always(False)),
+    "former-parent-writes-on": PlantedBug("I23", move_records_module, "is_after_cutoff", _always(False)),
     "end-not-awaited": PlantedBug("I23", moves_module, "_is_writer_finished", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),

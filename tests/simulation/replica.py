@@ -203,7 +203,7 @@ class Replica:
         raise InvariantViolated("I1", f"{self.name} does not come to a state that stands")
 
     def _begin_anew(self) -> None:
-        """A fact makes something void that is in effect here, or ends the streams of this controller: the process
+        """A record makes something void that is in effect here, or ends the streams of this controller: the process
         restarts.
         """
         self.crash()

@@ -39,7 +39,7 @@ from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
 from tools.benchmarks.deployment import cpu_s, settle
 from tools.benchmarks.growth.common import REST_S, TIMEOUT_S
 from tools.benchmarks.growth.region import Region, start_region
-from tools.benchmarks.growth.simulated_zone import Fact
+from tools.benchmarks.growth.simulated_zone import Record
 from tools.benchmarks.report import line, say, single_run
 from tools.benchmarks.reports import REGION, RESTING_CORES, SETTLED_S
 from tools.benchmarks.resident import resident_mib
@@ -98,7 +98,7 @@ def run(nodes: int = NODES, per_s: int = CHANGES_PER_S, phase_s: float = PHASE_S
         binding = access_pb2.RoleBindingSpec(role="ROLE_AUDITOR", members=[f"user:{USER}"])
         deployment.call(REGION, access_pb2.CreateRoleBindingRequest(domain=REGION, binding_id=USER, spec=binding))
         with KafkaCluster(deployment.directory / "kafka", properties=BROKER_PROPERTIES) as kafka:
-            region.grow(nodes, _build_agent_facts)
+            region.grow(nodes, _build_agent_records)
             figures = _Phases(region, kafka, per_s, phase_s).measure()
         if deployment.count_lost_leases(REGION):
             raise RuntimeError("the leader lost its lease, so the figures are invalid")
@@ -270,8 +270,8 @@ def _poll(consumer: Consumer) -> Message:
     return record
 
 
-def _build_agent_facts(domain: str, number: int) -> Iterator[Fact]:
-    """Yields the facts that an agent's first connection adds. Random bytes stand in for keys and signatures."""
+def _build_agent_records(domain: str, number: int) -> Iterator[Record]:
+    """Yields the records that an agent's first connection adds. Random bytes stand in for keys and signatures."""
     node, now = node_id(number), {"seconds": int(time.time())}
     key = reconnect_pb2.AgentKey(
         public_key=token_bytes(32),

@@ -1,4 +1,4 @@
-"""The facts of a large, realistic fleet: what is declared for each node and what it reports.
+"""The records of a large, realistic fleet: what is declared for each node and what it reports.
 
 The nodes have few releases and configurations, and most run what is declared. Measurements differ between nodes. No
 node is connected, and no connectivity mode will change soon: most nodes connect at intervals, the others are
@@ -33,8 +33,8 @@ _HOUR_S = 3600
 _LONGEST_AGO_S = 20 * _HOUR_S
 
 
-class NodeFacts(NamedTuple):
-    """The facts of one node, by aspect."""
+class NodeRecords(NamedTuple):
+    """The records of one node, by aspect."""
 
     node: str
     zone: str
@@ -64,9 +64,9 @@ def policies() -> Iterator[tuple[str, policy_pb2.PolicySpec]]:
         )
 
 
-def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeFacts]:
-    """Yields the facts of a number of nodes, with `NODES_A_ZONE` in each zone. Equal seeds and times give equal
-    facts.
+def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeRecords]:
+    """Yields the records of a number of nodes, with `NODES_A_ZONE` in each zone. Equal seeds and times give equal
+    records.
     """
     chance = random.Random(seed)
     declarations = [_declared(chance) for _ in range(DECLARATIONS)]
@@ -86,7 +86,7 @@ def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeFacts]:
             ),
             "link_state": chance.choice(_LINKS)(since_s),
         }
-        yield NodeFacts(node, node[:9], bodies)
+        yield NodeRecords(node, node[:9], bodies)
 
 
 def _declared(chance: random.Random) -> node_pb2.DesiredState:

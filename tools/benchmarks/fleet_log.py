@@ -28,7 +28,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2
-from tools.benchmarks.fleet import NodeFacts, policies, region_of
+from tools.benchmarks.fleet import NodeRecords, policies, region_of
 from tools.lab.federation import LocalFederation
 
 #: Nodes in one commit: about 1,100 events, less than the maximum of a proposal.
@@ -93,7 +93,7 @@ class FleetLogWriter:
             write_policy(proposal, domain, policy, spec, principal=_OPERATOR)
         await self._append(proposal)
 
-    async def write(self, nodes: Sequence[NodeFacts]) -> None:
+    async def write(self, nodes: Sequence[NodeRecords]) -> None:
         """Appends all given nodes in one commit."""
         proposal = self._proposal()
         for node, zone, bodies in nodes:
@@ -124,7 +124,7 @@ class FleetLogWriter:
         self._state.apply(built.commit.offset, built.commit, built.prepared)
 
 
-def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFacts]) -> int:
+def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeRecords]) -> int:
     """Stops a running controller, and appends a fleet to its SQLite log. Returns the number of events."""
     federation.processes[f"{domain}/r1"].stop()
     config = load_config(federation.config_path(domain))
@@ -140,7 +140,7 @@ def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFac
 
 
 async def write_fleet_log(
-    path: Path, identity: Identity, signer: Ed25519Signer, root_key: bytes, nodes: Iterator[NodeFacts]
+    path: Path, identity: Identity, signer: Ed25519Signer, root_key: bytes, nodes: Iterator[NodeRecords]
 ) -> int:
     """Appends a fleet to the SQLite log at `path`. Returns the number of events."""
     state = FederationState(identity.controller, Ed25519Verifier(), root_key)

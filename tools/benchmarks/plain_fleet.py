@@ -15,7 +15,7 @@ from controller.readmodel.store.column_parts import read_column_parts
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from souverix.version_order import read_version
-from tools.benchmarks.fleet import NodeFacts, region_of
+from tools.benchmarks.fleet import NodeRecords, region_of
 from tools.benchmarks.queries import PAGE_SIZE
 
 #: Content of each aspect's column.
@@ -73,7 +73,7 @@ FROM fleet GROUP BY region, mode, phase, health, drift_state, severity, version,
 
 
 class PlainFleet:
-    """A SQLite file with the whole fleet. `take_facts` and `take_rows` fill it."""
+    """A SQLite file with the whole fleet. `take_records` and `take_rows` fill it."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -90,13 +90,13 @@ class PlainFleet:
         """Closes the file."""
         self._db.close()
 
-    def take_facts(self, facts: Iterable[NodeFacts]) -> None:
+    def take_records(self, records: Iterable[NodeRecords]) -> None:
         """Adds one row for each node, with one column for each aspect."""
         columns = ", ".join(f"{aspect} BLOB" for aspect in ASPECTS)
         self._db.execute(f"CREATE TABLE nodes (id TEXT PRIMARY KEY, domain TEXT, {columns})")
         self._db.executemany(
             f"INSERT INTO nodes VALUES ({', '.join('?' * (2 + len(ASPECTS)))})",  # noqa: S608
-            ((n.node, n.zone, *(n.bodies[aspect].SerializeToString() for aspect in ASPECTS)) for n in facts),
+            ((n.node, n.zone, *(n.bodies[aspect].SerializeToString() for aspect in ASPECTS)) for n in records),
         )
         self._db.commit()
 

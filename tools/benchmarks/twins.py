@@ -130,10 +130,10 @@ class _Twins:
         say(f"twins: a log of {events:,} events made in {time.perf_counter() - began_s:.0f} s")
 
     def _replay(self) -> None:
-        """The first start, with only the log. At the same time, the facts are written into plain SQLite."""
+        """The first start, with only the log. At the same time, the records are written into plain SQLite."""
         began_s = time.perf_counter()
         self._federation.start_controller(DOMAIN)
-        self._plain.take_facts(fleet(self._nodes, self._now_s))
+        self._plain.take_records(fleet(self._nodes, self._now_s))
         self._federation.wait_for_leader(DOMAIN, START_TIMEOUT_S)
         self._further["replay_s"] = rounded(time.perf_counter() - began_s)
         say(f"twins: replayed in {self._further['replay_s']} s")

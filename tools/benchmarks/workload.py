@@ -33,7 +33,7 @@ REALM = "ims.mnc001.mcc001.3gppnetwork.org"
 _START_S = 1_700_000_000
 
 
-class Fact(NamedTuple):
+class Record(NamedTuple):
     """The content of one event. Its domain is the zone."""
 
     subject: str
@@ -43,33 +43,36 @@ class Fact(NamedTuple):
     request_id: str
 
 
-def facts(count: int, seed: int = 1) -> Iterator[Fact]:
-    """Yields `count` facts. Each makes an event of about 380 bytes. Equal seeds give equal facts."""
+def records(count: int, seed: int = 1) -> Iterator[Record]:
+    """Yields `count` records. Each makes an event of about 380 bytes. Equal seeds give equal records."""
     chance = random.Random(seed)
     for number in range(count):
         aspect = MIX[number % len(MIX)]
         node = f"edge-zone-a1-n{chance.randrange(NODES)}"
         if aspect == ACTUAL_STATE:
-            yield Fact(f"nodes/{node}", aspect, actual_state(chance, number), f"node:{node}", "")
+            yield Record(f"nodes/{node}", aspect, actual_state(chance, number), f"node:{node}", "")
         elif aspect == INVENTORY:
-            yield Fact(f"nodes/{node}", aspect, _inventory(chance, node), f"node:{node}", "")
+            yield Record(f"nodes/{node}", aspect, _inventory(chance, node), f"node:{node}", "")
         elif aspect == DESIRED_STATE:
             body = declared_state(chance)
-            yield Fact(f"nodes/{node}", aspect, body, "user:operator", _request_id(chance))
+            yield Record(f"nodes/{node}", aspect, body, "user:operator", _request_id(chance))
         elif aspect == POLICY:
             subject = f"policies/p{chance.randrange(POLICIES)}"
-            yield Fact(subject, aspect, _policy(chance), "user:operator", _request_id(chance))
+            yield Record(subject, aspect, _policy(chance), "user:operator", _request_id(chance))
         else:
-            yield Fact("audit/edge-zone-a1-control", aspect, _audit(chance, node), "user:operator", "")
+            yield Record("audit/edge-zone-a1-control", aspect, _audit(chance, node), "user:operator", "")
 
 
 def values(count: int) -> list[bytes]:
-    """Yields the same facts as plain values, for stores without streams."""
+    """Yields the same records as plain values, for stores without streams."""
     return [
         event_pb2.Event(
-            subject=fact.subject, request_id=fact.request_id, principal=fact.principal, **{fact.aspect: fact.body}
+            subject=record.subject,
+            request_id=record.request_id,
+            principal=record.principal,
+            **{record.aspect: record.body},
         ).SerializeToString()
-        for fact in facts(count)
+        for record in records(count)
     ]
 
 

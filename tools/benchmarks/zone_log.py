@@ -23,7 +23,7 @@ from federation.writes.proposal import Proposal
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tools.benchmarks.workload import Fact, facts
+from tools.benchmarks.workload import Record, records
 
 #: Number of events in small commits of one event, followed by as many in large commits, and so on.
 SECTION_EVENTS = 5_000
@@ -37,7 +37,7 @@ TRANSACTION_BYTES = 1024 * 1024
 
 
 class ZoneLogWriter:
-    """Appends facts to a log that nobody else writes."""
+    """Appends records to a log that nobody else writes."""
 
     def __init__(self, state: FederationState, head: Head, identity: Identity, signer: Ed25519Signer) -> None:
         self.state = state
@@ -48,25 +48,27 @@ class ZoneLogWriter:
         self._signer = signer
         self._clock = HybridClock(state.clock)
 
-    def commits(self, made: Iterator[Fact]) -> Iterator[tuple[int, bytes]]:
-        """Yields commits with the facts, in alternating sections of small and large commits: (offset, stored form)."""
+    def commits(self, made: Iterator[Record]) -> Iterator[tuple[int, bytes]]:
+        """Yields commits with the records, in alternating sections of small and large commits: (offset, stored
+        form).
+        """
         while single := list(islice(made, SECTION_EVENTS)):
-            for fact in single:
-                yield self._commit([fact])
+            for record in single:
+                yield self._commit([record])
             large = list(islice(made, SECTION_EVENTS))
             for at in range(0, len(large), LARGE_COMMIT_EVENTS):
                 yield self._commit(large[at : at + LARGE_COMMIT_EVENTS])
 
-    def _commit(self, batch: list[Fact]) -> tuple[int, bytes]:
+    def _commit(self, batch: list[Record]) -> tuple[int, bytes]:
         proposal = Proposal(self.state, self._identity, self._clock, self._signer, time.time_ns() // 1_000_000)
-        for fact in batch:
+        for record in batch:
             write = proposal.write(
                 self._identity.domain,
-                fact.subject,
-                fact.aspect,
-                fact.body,
-                principal=fact.principal,
-                request_id=fact.request_id,
+                record.subject,
+                record.aspect,
+                record.body,
+                principal=record.principal,
+                request_id=record.request_id,
             )
             self.event_bytes += len(write.raw)
         built = proposal.build(os.urandom(16), "r1", 1)
@@ -81,7 +83,7 @@ class ZoneLogWriter:
 async def write_zone_log(
     access: EtcdAccess, prefix: str, identity: Identity, signer: Ed25519Signer, root_key: bytes, count: int
 ) -> ZoneLogWriter:
-    """Appends `count` facts to a zone's log in etcd. Its controller must be stopped."""
+    """Appends `count` records to a zone's log in etcd. Its controller must be stopped."""
     log = EtcdLog(access, prefix)
     head = await log.open(os.urandom(16))
     state = FederationState(identity.controller, Ed25519Verifier(), root_key)
@@ -94,7 +96,7 @@ async def write_zone_log(
     async with Etcd(access) as etcd:
         puts: list[pb.RequestOp] = []
         size = 0
-        for offset, stored in writer.commits(facts(count)):
+        for offset, stored in writer.commits(records(count)):
             if puts and (len(puts) >= PUTS_A_TRANSACTION or size + len(stored) > TRANSACTION_BYTES):
                 await etcd.txn([], puts)
                 puts, size = [], 0

@@ -94,7 +94,7 @@ class ItemFilter:
 
 
 class ItemReader:
-    """Reads items from the queue and adds their scores, their marks from `facts`, and data freshness."""
+    """Reads items from the queue and adds their scores, their marks from `state_view`, and data freshness."""
 
     def __init__(
         self,

@@ -58,7 +58,7 @@ class CheckedNode:
         supply_policy: SupplyPolicyEvaluator,
         located_node: LocatedNode,
     ) -> None:
-        self.facts, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms
+        self.state_view, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms
         self.history = history
         self.analyzer = analyzer
         self.supply_policy = supply_policy
@@ -73,13 +73,13 @@ class CheckedNode:
     @cached_property
     def report(self) -> node_pb2.ActualState:
         """The node's latest report, or an empty report if it has never reported."""
-        write = find_latest_report(self.facts, self.domain, self.subject)
+        write = find_latest_report(self.state_view, self.domain, self.subject)
         return node_pb2.ActualState() if write is None else write.body()
 
     @cached_property
     def report_ms(self) -> int | None:
         """When the latest report took effect, or None if the node has never reported."""
-        write = find_latest_report(self.facts, self.domain, self.subject)
+        write = find_latest_report(self.state_view, self.domain, self.subject)
         return None if write is None else self.written_ms(write.aspect)
 
     @cached_property
@@ -93,12 +93,12 @@ class CheckedNode:
 
     def value(self, aspect: Aspect[M]) -> M | None:
         """Returns the value of one of the node's aspects, or None if it was never written."""
-        return aspect.read(self.facts, self.domain, self.subject)
+        return aspect.read(self.state_view, self.domain, self.subject)
 
     def written_ms(self, aspect: Aspect[Any]) -> int | None:
         """Returns when the value of one of the node's aspects took effect, or None if it was never written."""
-        write = self.facts.winner(self.key(aspect))
-        return None if write is None else get_effective_ms(self.facts, self.key(aspect), write)
+        write = self.state_view.winner(self.key(aspect))
+        return None if write is None else get_effective_ms(self.state_view, self.key(aspect), write)
 
     def value_with_time(self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
         """Returns an aspect's value and its start time, or an empty value and 0 if it was never written.
@@ -106,10 +106,10 @@ class CheckedNode:
         The time is read from `time_field` if that is set, and is otherwise the time the write took effect.
         """
         key = self.key(aspect)
-        write = self.facts.winner(key)
+        write = self.state_view.winner(key)
         if write is None:
             return aspect.message(), 0
-        return write.body(), get_field_or_effective_ms(self.facts, key, write, time_field)
+        return write.body(), get_field_or_effective_ms(self.state_view, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
         """Schedules another check of the node at `time_ms` (Unix milliseconds). Times in the past are ignored."""
@@ -162,7 +162,7 @@ class NodeBatch:
         rows: npt.NDArray[np.int64],
         requeue_at: Callable[[npt.NDArray[np.int64], Times], None],
     ) -> None:
-        self.facts, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms
+        self.state_view, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms
         self._columns = columns
         self._rows = rows
         self._requeue_at = requeue_at

@@ -59,7 +59,7 @@ class NodeScreener:
         """Whether no rows are pending, apart from rows that are still stale in the read model."""
         return not (self._has_new_marks or len(self._backlog))
 
-    def mark(self, rows: Rows, change: NodeChange = NodeChange.FACTS) -> None:
+    def mark(self, rows: Rows, change: NodeChange = NodeChange.RECORDS) -> None:
         """Schedules every check that depends on this type of change for the given rows."""
         checks = [check for check in NODE_CHECKS if change not in check.ignores]
         self.schedule_checks(rows, checks)

@@ -14,16 +14,16 @@ from controller.features.commands.targets import find_matching_nodes, forecast_t
 from controller.features.commands.waits import DeliveryForecaster
 from controller.features.nodes.reads import take_node_snapshot
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.issuing import build_command_facts, derive_command_id
+from controller.fleet.commands.issuing import build_command_records, derive_command_id
 from controller.fleet.commands.messages import (
     FINISHED,
     build_command_view,
-    command_from_fact,
+    command_from_record,
     get_command_subject,
     get_delivery,
     get_delivery_key,
     get_delivery_state,
-    iter_command_facts,
+    iter_command_records,
     list_targets,
 )
 from controller.fleet.commands.targets import resolve_targets
@@ -78,7 +78,7 @@ class CommandService(ServicePart):
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         existing_targets = {
             domain: tuple(command_write.body().nodes)
-            for domain, command_write in iter_command_facts(self._state, command_id)
+            for domain, command_write in iter_command_records(self._state, command_id)
             if is_visible(domain)
         }
         nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
@@ -93,7 +93,7 @@ class CommandService(ServicePart):
             + estimate_air_gap_delay_ms(self._state.authority, self._own_domain, domain)
             for domain in nodes_by_domain
         }
-        records = build_command_facts(
+        records = build_command_records(
             request,
             command_id,
             nodes_by_domain,
@@ -117,8 +117,8 @@ class CommandService(ServicePart):
             if request.override_constraints:
                 audit_override(context, caller, records, subject, request.override_constraints)
 
-        def fill_reply(current_facts: StateView, reply: command_pb2.IssueCommandResponse) -> None:
-            reply.command.CopyFrom(_require_command(current_facts, command_id, records, is_visible))
+        def fill_reply(current_records: StateView, reply: command_pb2.IssueCommandResponse) -> None:
+            reply.command.CopyFrom(_require_command(current_records, command_id, records, is_visible))
             if existing_targets:
                 self._add_waits(reply.command, is_visible)
             else:
@@ -133,7 +133,7 @@ class CommandService(ServicePart):
         if request.validate_only:
             snapshot = await self._take_snapshot(list(records))
             reply.forecasts.extend(
-                forecast_targets(snapshot, self._state, command_from_fact(domain, record, snapshot.now_ms))
+                forecast_targets(snapshot, self._state, command_from_record(domain, record, snapshot.now_ms))
                 for domain, record in records.items()
             )
         return reply
@@ -143,15 +143,15 @@ class CommandService(ServicePart):
         if not command.deliveries.pending:
             return
         forecaster = DeliveryForecaster(self._replica, command.issue_time.ToMilliseconds())
-        for domain, command_write in iter_command_facts(self._state, command.id):
-            fact = command_write.body()
+        for domain, command_write in iter_command_records(self._state, command.id):
+            record = command_write.body()
             pending_nodes = [
                 node
-                for node in (fact.nodes if is_visible(domain) else ())
+                for node in (record.nodes if is_visible(domain) else ())
                 if get_delivery_state(self._state, get_delivery_key(DeliveryTarget(domain, command.id, node)))
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
-            expire_ms = fact.expire_time.ToMilliseconds()
+            expire_ms = record.expire_time.ToMilliseconds()
             command.waits.extend(forecaster.predict_waits(domain, pending_nodes, expire_ms))
 
     async def _resolve_targets(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
@@ -199,7 +199,7 @@ class CommandService(ServicePart):
         def fill_reply(state_view: StateView, reply: command_pb2.CancelCommandResponse) -> None:
             reply.command.CopyFrom(_require_command(state_view, command_id))
 
-        domain = next(domain for domain, _ in iter_command_facts(self._state, command_id))
+        domain = next(domain for domain, _ in iter_command_records(self._state, command_id))
         return await write(
             self._replica, request, caller, domain, request.name, decide, fill_reply, needs_authority=False
         )

@@ -216,7 +216,7 @@ def _check_ca_is_known(ca: x509.Certificate, trust: DomainTrust) -> None:
     """Raises `AlreadyExists` if the domain has never had this CA."""
     if trust.is_foreign_key(compute_certificate_key_hash(ca)):
         raise AlreadyExists(
-            f"{trust.fact.domain} is already registered with a different CA",
-            domain=trust.fact.domain,
+            f"{trust.record.domain} is already registered with a different CA",
+            domain=trust.record.domain,
             next_step="to replace a CA, use `souverixctl pki rotation`",
         )

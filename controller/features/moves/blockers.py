@@ -102,7 +102,7 @@ def find_rotation_blockers(state: FederationState, domain: str) -> Iterator[str]
     """Yields a blocker for each CA rotation in progress in a domain or its ancestors."""
     for trust in trust_on_path(state, domain):
         if trust.is_rotating:
-            yield f"the CA of {trust.fact.domain} is being rotated (finish the rotation first)"
+            yield f"the CA of {trust.record.domain} is being rotated (finish the rotation first)"
 
 
 def is_placed_in(state_view: StateView, domain: str, subject: str) -> bool:

@@ -98,7 +98,7 @@ class SuccessorSwitch:
                 self._shared_successors.add(move.successor)
         if outgoing_move is not None:
             trust = read_domain_trust(state, outgoing_move.source)
-            ca_record = trust.fact if trust is not None else CertificateAuthority()
+            ca_record = trust.record if trust is not None else CertificateAuthority()
             await asyncio.to_thread(self._stage_files, outgoing_move, ca_record)
             _log.info("restarting as the successor domain's controller", extra={"successor": outgoing_move.successor})
             raise DomainMoved

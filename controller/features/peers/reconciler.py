@@ -80,7 +80,7 @@ class FederationReconciler(Reconciler[str]):
             "conflicts": self._record_conflicts,
             "lost changes": self._record_lost_changes,
             "confirmations": self._confirm,
-            "observed facts": self._audit_observed,
+            "observed records": self._audit_observed,
         }
 
     def enqueue_initial(self) -> None:

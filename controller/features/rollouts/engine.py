@@ -494,7 +494,7 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
         or not rollout.is_stable
         or (selection.in_state("deferred", "blocked", "unapplied") & ~is_behind).any()
     ):
-        wakes_on |= NodeChange.FACTS
+        wakes_on |= NodeChange.RECORDS
     deferred_rows = selection.rows[selection.in_state("deferred") & is_behind]
     if len(deferred_rows) and is_reachable(selection.snapshot, deferred_rows).any():
         wakes_on |= NodeChange.MEASUREMENTS

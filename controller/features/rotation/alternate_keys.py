@@ -42,7 +42,7 @@ def correct_keys(state: FederationState, trust: DomainTrust, ca: x509.Certificat
 
     Only recorded keys are removed, and only unrecorded keys are added, so a child cannot request endless corrections.
     """
-    used_keys = _read_used_keys(state, trust.fact.domain)
+    used_keys = _read_used_keys(state, trust.record.domain)
     if used_keys[-1:] != [compute_certificate_key_hash(ca)]:
         return keys
     kept = [key for key in keys if key in used_keys or key not in trust.withdrawn]

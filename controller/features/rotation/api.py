@@ -298,7 +298,7 @@ class RotationService(ServicePart):
         self, trust: DomainTrust, roots: tuple[x509.Certificate, ...], new_root: rotation_pb2.NewRoot
     ) -> None:
         """Raises `InvalidField` unless the new root is endorsed by a trusted root and certifies the active CA key."""
-        if self._state.authority.records[trust.fact.domain].parent:
+        if self._state.authority.records[trust.record.domain].parent:
             raise InvalidField("new_root", "can only be set for the root domain")
         with _raise_as_invalid_field("new_root"):
             root, ca = parse_der(new_root.rotation.next), parse_der(new_root.ca_certificate)
@@ -321,7 +321,7 @@ class RotationService(ServicePart):
     ) -> None:
         """Raises `InvalidField` or `CertificateRejected` unless `chain` is a valid CA chain for the domain."""
         verified_chain = verify_ca_chain(chain, roots, utc_now())
-        path = self._state.authority.get_path(trust.fact.domain)
+        path = self._state.authority.get_path(trust.record.domain)
         if (
             certificate_identity(chain[0]) != certificate_identity(trust.certificates[0])
             or ca_domain_path(verified_chain) != path

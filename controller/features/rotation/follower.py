@@ -54,7 +54,7 @@ class TrustFollower:
         roots = current_credentials.roots
         if (root := read_root_trust(state, domain)) is not None:
             # Without this check, a stolen root controller could make its children distrust its replacement.
-            bundle = TrustBundle(roots=root.fact.roots, rotations=root.fact.controller_rotations)
+            bundle = TrustBundle(roots=root.record.roots, rotations=root.record.controller_rotations)
             roots = select_trusted_roots(roots, bundle)
         chain = resolve_issuer_chain(state, current_credentials.leaf, current_credentials.ca_chain)
         return rechain_credentials(current_credentials, roots, chain[:-1])

@@ -60,7 +60,7 @@ def build_adopted_record(
     trust: DomainTrust, orphan: x509.Certificate, successor: x509.Certificate, now_ms: int
 ) -> CertificateAuthority:
     """Builds the record of a finished rotation to `successor`, which certifies the key of `orphan`."""
-    record = deepcopy(trust.fact)
+    record = deepcopy(trust.record)
     if get_generation(orphan) > get_generation(trust.certificates[0]):
         # The voided rotation replaced a compromised CA. The time of the compromise is lost, so assume the earliest.
         withdraw_compromised(record, trust, trust.certificates, _get_issue_ms(trust.certificates[0]))

@@ -102,7 +102,7 @@ def start_root_rotation(
     """
     if any(map(trust.is_withdrawn, trust.certificates)):
         raise WrongState(
-            f"rotate the compromised CA of {trust.fact.domain} first; otherwise the new root would certify its key"
+            f"rotate the compromised CA of {trust.record.domain} first; otherwise the new root would certify its key"
         )
     record = _init_rotation(trust, rotation_id, now_ms, compromised_ms)
     record.rotation.replaces_root = record.rotation.signed = True
@@ -127,13 +127,13 @@ def add_signed_ca(trust: DomainTrust, certificate: x509.Certificate) -> Certific
     Raises `WrongState` if no signature is pending or the key has been used before.
     """
     if not trust.awaits_signature:
-        raise WrongState(f"domain {trust.fact.domain} has no new CA awaiting a signature")
+        raise WrongState(f"domain {trust.record.domain} has no new CA awaiting a signature")
     if compute_certificate_key_hash(certificate) in (
         *map(compute_certificate_key_hash, trust.certificates),
         *trust.withdrawn,
     ):
-        raise WrongState(f"this key has already been used by a CA of domain {trust.fact.domain}")
-    record = deepcopy(trust.fact)
+        raise WrongState(f"this key has already been used by a CA of domain {trust.record.domain}")
+    record = deepcopy(trust.record)
     record.certificates.append(to_der(certificate))
     record.rotation.signed = True
     return record
@@ -146,7 +146,7 @@ def is_step_allowed(trust: DomainTrust, step: RotationStep) -> bool:
 
 def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> CertificateAuthority:
     """Returns the CA record after applying `step`. Raises `WrongState` if the step is not allowed."""
-    rotation, domain = trust.rotation, trust.fact.domain
+    rotation, domain = trust.rotation, trust.record.domain
     if not trust.is_rotating:
         raise WrongState(
             f"no CA rotation is in progress for {domain}; start one with: souverixctl pki rotation start {domain}"
@@ -162,7 +162,7 @@ def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> Certifica
         raise WrongState(f"cannot roll back: the old key of {domain} is compromised")
     if step == RotationStep.SWITCH and not rotation.signed:
         raise WrongState(f"the new CA for {domain} has not been signed yet")
-    record, certificates = deepcopy(trust.fact), list(trust.fact.certificates)
+    record, certificates = deepcopy(trust.record), list(trust.record.certificates)
     record.rotation.phase = transition.to  # type: ignore[assignment]
     if transition.to == RotationPhase.SWITCHING:
         record.certificates[:] = certificates[-1:] + certificates[:-1]
@@ -188,13 +188,13 @@ def _format_enum(member: enum.Enum) -> str:
 def _init_rotation(
     trust: DomainTrust, rotation_id: str, now_ms: int, compromised_ms: int | None
 ) -> CertificateAuthority:
-    domain = trust.fact.domain
+    domain = trust.record.domain
     if trust.is_rotating and compromised_ms is None:
         raise WrongState(
             f"a CA rotation is already in progress for {domain}; finish it or roll it back first (see "
             f"`souverixctl get rotation {domain}`)"
         )
-    record = deepcopy(trust.fact)
+    record = deepcopy(trust.record)
     record.certificates[:] = map(to_der, trust.certificates[: MAX_CAS - 1])
     record.rotation.CopyFrom(
         rotation_pb2.RotationState(

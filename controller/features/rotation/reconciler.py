@@ -228,7 +228,7 @@ class RotationReconciler(Reconciler[str]):
             return None
         if own_trust is not None and own_trust.is_withdrawn(ca.certificate):
             return None
-        ca_record = deepcopy(trust.fact)
+        ca_record = deepcopy(trust.record)
         if orphan := orphans.read_orphaned_ca(self.state, domain):
             now = issuer.now()
             successor = await issuer.sign(
@@ -246,7 +246,7 @@ class RotationReconciler(Reconciler[str]):
             ca_record.certificates[:] = [
                 to_der(await self._sign_again(issuer, ca, trust, cert)) for cert in trust.certificates
             ]
-        return None if ca_record == trust.fact else partial(self._publish, expected=trust, ca_record=ca_record)
+        return None if ca_record == trust.record else partial(self._publish, expected=trust, ca_record=ca_record)
 
     async def _sign_again(
         self, issuer: Issuer, ca: IssuingCa, trust: DomainTrust, certificate: x509.Certificate
@@ -277,7 +277,7 @@ class RotationReconciler(Reconciler[str]):
     def _publish(self, proposal: Proposal, expected: DomainTrust, ca_record: CertificateAuthority) -> None:
         """Writes a child's CA record, unless the record has changed since it was read."""
         current_trust = read_domain_trust(proposal, ca_record.domain)
-        if current_trust is not None and current_trust.fact == expected.fact:
+        if current_trust is not None and current_trust.record == expected.record:
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
             write_audit(proposal, audit_record(ca_record, self.principal, "rotation"), domain=self._domain)
 
@@ -304,7 +304,7 @@ class RotationReconciler(Reconciler[str]):
             progress = report.rotations.add(id=rotation.id, phase=rotation.phase, signed=rotation.signed)
             if not (trust.is_rotating and trust.certificates):
                 continue
-            is_local_domain = trust.fact.domain == self._domain
+            is_local_domain = trust.record.domain == self._domain
             stragglers = await self._search.find(trust, is_key_missing=is_local_domain and self._is_key_missing(trust))
             progress.stragglers.CopyFrom(stragglers)
             if is_local_domain and trust.awaits_signature:

@@ -46,7 +46,7 @@ def read_progress(state_view: StateView, domain: str, trust: DomainTrust) -> Rot
     for progress in write.body().rotations:
         # The rotating domain's controller need not confirm the signed certificate, because it arrives together with the
         # switch. This saves a round trip across an air gap.
-        knows_successor = progress.signed == rotation.signed or domain == trust.fact.domain
+        knows_successor = progress.signed == rotation.signed or domain == trust.record.domain
         if knows_successor and (progress.id, progress.phase) == (rotation.id, rotation.phase):
             return progress
     return None
@@ -54,7 +54,7 @@ def read_progress(state_view: StateView, domain: str, trust: DomainTrust) -> Rot
 
 def read_pending_csr(state_view: StateView, trust: DomainTrust) -> bytes:
     """Returns the CSR for a domain's new CA, or empty bytes if no valid CSR is awaiting a signature."""
-    progress = read_progress(state_view, trust.fact.domain, trust)
+    progress = read_progress(state_view, trust.record.domain, trust)
     if progress is None or not trust.awaits_signature:
         return b""
     try:
@@ -70,7 +70,7 @@ def build_rotation_status(
     state_view: StateView, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> rotation_pb2.Rotation:
     """Builds a rotation's status. `is_reachable` returns whether the information about a domain is up to date."""
-    ca_record = trust.fact
+    ca_record = trust.record
     status = rotation_pb2.Rotation(
         domain=ca_record.domain,
         certificates=ca_record.certificates,
@@ -100,7 +100,7 @@ def _collect_stragglers(
     state_view: StateView, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> Iterator[Stragglers]:
     """Yields, for each controller in the subtree, the members that are not ready for the next rotation step."""
-    table, rotating_domain = get_authority_table(state_view), trust.fact.domain
+    table, rotating_domain = get_authority_table(state_view), trust.record.domain
     if trust.awaits_signature:
         has_parent = bool(table.records[rotating_domain].parent)
         yield _single_blocker(

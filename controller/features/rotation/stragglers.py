@@ -171,7 +171,7 @@ class StragglerSearch:
                 f"{reason}; issue a new certificate for each replica: souverixctl pki issue --replace",
             )
         elif not (reason or requirements.is_preparing or requirements.active_ca_id in installed_trust.authorities):
-            reason = f"its certificate chain does not include the active CA of {requirements.trust.fact.domain} yet"
+            reason = f"its certificate chain does not include the active CA of {requirements.trust.record.domain} yet"
         if reason:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
 

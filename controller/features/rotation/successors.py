@@ -49,8 +49,8 @@ class CompromisePropagator(Reconciler[str]):
         return None
 
     def _start_rotation(self, proposal: Proposal, expected: DomainTrust, compromise: tuple[str, int]) -> None:
-        current_trust = read_domain_trust(proposal, expected.fact.domain)
-        if current_trust is not None and current_trust.fact == expected.fact:
+        current_trust = read_domain_trust(proposal, expected.record.domain)
+        if current_trust is not None and current_trust.record == expected.record:
             rotation_id, compromised_ms = compromise
             ca_record = phases.start_ca_rotation(expected, rotation_id, proposal.wall_ms, compromised_ms)
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)

@@ -116,9 +116,9 @@ class AssignedNode:
 
     def __init__(self, assignments: Assignments, subject: str) -> None:
         self.assignments, self.subject = assignments, subject
-        self.facts, self.domain = assignments.state_view, assignments.domain
+        self.state_view, self.domain = assignments.state_view, assignments.domain
         #: A copy of the stored assignment, which the caller may modify and write.
-        self.record = read_assignment(self.facts, self.domain, subject)
+        self.record = read_assignment(self.state_view, self.domain, subject)
         self._merge_cache: dict[tuple[str, ...], EffectiveState] = {}
         #: Caches the assigned revision of each staged policy, keyed by the serialized `record`.
         self._pins: dict[bytes, dict[str, str]] = {}
@@ -126,12 +126,12 @@ class AssignedNode:
     @cached_property
     def declaration(self) -> NodeDeclaration:
         """The node's tags and override."""
-        return read_node_declaration(self.facts, self.domain, self.subject)
+        return read_node_declaration(self.state_view, self.domain, self.subject)
 
     @cached_property
     def report(self) -> LatestReport:
         """The node's latest report."""
-        return read_latest_report(self.facts, self.domain, self.subject)
+        return read_latest_report(self.state_view, self.domain, self.subject)
 
     # Pins.
 
@@ -282,12 +282,12 @@ class AssignedNode:
     def _describe_replication_wait(self) -> str:
         """Describes the data that has yet to be replicated for this node, or returns an empty string."""
         record = self.record
-        if is_in_transit(self.facts, self.domain, self.subject, record):
+        if is_in_transit(self.state_view, self.domain, self.subject, record):
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision_id in list_named_revisions(self.record):
             time_ms = record.revision_times_ms.get(revision_id)
             if self.assignments.is_awaiting_replication(policy, revision_id, time_ms):
-                if has_revoked_writer(self.facts, self.domain, self.subject, record):
+                if has_revoked_writer(self.state_view, self.domain, self.subject, record):
                     break  # An invented revision never arrives.
                 return _build_missing_revision_message(policy, revision_id)
         return ""

@@ -37,12 +37,16 @@ def check_may_start(node: AssignedNode, step: Step, now_ms: int, find_nodes: Fin
     These rules must not be stricter than those for starting a step, or the step would start again immediately.
     """
     verdict = _check_rollout(node, step, now_ms)
-    facts, domain, node_id = node.facts, node.domain, node.subject.partition("/")[2]
+    state_view, domain, node_id = node.state_view, node.domain, node.subject.partition("/")[2]
     is_repair = node.record.replaced_steps.get(step.id, Step()).state in BROKEN_PHASES
-    if verdict.reasons or is_repair or find_group(facts, find_group_rule(facts, domain), domain, node_id) is None:
+    if (
+        verdict.reasons
+        or is_repair
+        or find_group(state_view, find_group_rule(state_view, domain), domain, node_id) is None
+    ):
         return verdict
-    excepted_groups = get_excepted_groups(facts, domain, step.source, now_ms)
-    if status := find_blocking_group(facts, find_nodes, domain, node_id, excepted_groups):
+    excepted_groups = get_excepted_groups(state_view, domain, step.source, now_ms)
+    if status := find_blocking_group(state_view, find_nodes, domain, node_id, excepted_groups):
         reason = f"too many members of redundancy group {status.group.name} are unavailable"
         return ChangeVerdict((reason,), None)
     recheck_ms = now_ms + GROUP_RECHECK_MS
@@ -89,7 +93,7 @@ def _is_rollback(node: AssignedNode, step: Step) -> bool:
 
 
 def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
-    job = read_job(node.facts, step.source, node.domain)
+    job = read_job(node.state_view, step.source, node.domain)
     if job is None or job.expire_ms != step.expire_time.ToMilliseconds() or job.has_expired(now_ms):
         return ChangeVerdict(("the job has expired or was deleted",), None)
     if job.decisions.has_abort or job.decisions.is_paused:
@@ -101,8 +105,8 @@ def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
 
 def check_constraints(node: AssignedNode, source: str, now_ms: int) -> ChangeVerdict:
     """Checks the freezes and constraints that apply to the policy or job `source`, which may have an exception."""
-    levels, exception_end_ms = get_restrictions(node.facts, node.domain, source, now_ms)
+    levels, exception_end_ms = get_restrictions(node.state_view, node.domain, source, now_ms)
     if exception_end_ms is None:
-        return check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
+        return check_change_allowed(node.state_view, node.domain, node.subject, node.desired, now_ms)
     reasons, until_ms = check_levels(levels, now_ms)
     return ChangeVerdict(reasons, min(until_ms or exception_end_ms, exception_end_ms))

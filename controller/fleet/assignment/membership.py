@@ -172,9 +172,9 @@ def _find_invented_pins(node: AssignedNode, new_domain: str) -> list[str]:
     Revisions from this controller's domain and its ancestors reach the node's domain only through this controller. It
     therefore has all the genuine ones, unless it has been restored or rebuilt.
     """
-    state, record = committed_state(node.facts), node.record
+    state, record = committed_state(node.state_view), node.record
     own_domain = state.authority.find_domain_served_by(state.controller)
-    writers = {writer for writer, _ in iter_writers(node.facts, node.domain, node.subject, record)}
+    writers = {writer for writer, _ in iter_writers(node.state_view, node.domain, node.subject, record)}
     if (
         own_domain is None
         or state.get_own_incarnation() != FIRST_INCARNATION
@@ -185,7 +185,7 @@ def _find_invented_pins(node: AssignedNode, new_domain: str) -> list[str]:
     return [
         policy
         for policy, pin in pins.items()
-        if owner_domain(policy) in path_to(node.facts, own_domain)
+        if owner_domain(policy) in path_to(node.state_view, own_domain)
         and node.assignments.is_awaiting_replication(policy, pin, record.revision_times_ms.get(pin))
     ]
 
@@ -194,7 +194,7 @@ def _replace_unknown_pins(node: AssignedNode, policies: Iterable[str]) -> None:
     """Pins the stable revision of each of `policies` whose pinned revision this controller does not have."""
     for policy in policies:
         pin = node.record.pins[policy]
-        if not is_revision_known(node.facts, policy, pin.removeprefix(EXCLUSION_PREFIX)):
+        if not is_revision_known(node.state_view, policy, pin.removeprefix(EXCLUSION_PREFIX)):
             del node.record.pins[policy]
             if policy in node.assignments.staged:
                 pin_stable(node, [policy])

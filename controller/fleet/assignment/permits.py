@@ -79,13 +79,13 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
     Returns:
         All changes in `config` that need a permit, including those that have one.
     """
-    permit = read_permit(node.facts, node.domain, node.subject.partition("/")[2])
+    permit = read_permit(node.state_view, node.domain, node.subject.partition("/")[2])
     names = set(config.components) - _find_step_components(node)
     if not names:
         return {}
     differing_names, failed_names = (_find_differing_components(node, names), _find_failed_components(node))
     unapplied_names, changes = node.unapplied_components(), {}
-    spec = NODE_SPEC.read(node.facts, node.domain, node.subject) or node_pb2.NodeSpec()
+    spec = NODE_SPEC.read(node.state_view, node.domain, node.subject) or node_pb2.NodeSpec()
     # Templates can read the labels, so they are part of the target.
     labels = repr(sorted(spec.labels.items())).encode()
     for name in sorted(names):

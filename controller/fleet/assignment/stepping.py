@@ -210,8 +210,8 @@ def _sort_components(
 
 def _find_step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
     """Returns a step that the node's former domain started before it learned of the move."""
-    placement = PLACEMENT.read(node.facts, node.domain, node.subject)
+    placement = PLACEMENT.read(node.state_view, node.domain, node.subject)
     former_domain = placement.moved_from_domain if placement else ""
-    if former_domain not in committed_state(node.facts).authority.records:
+    if former_domain not in committed_state(node.state_view).authority.records:
         return None
-    return find_step(read_assignment(node.facts, former_domain, node.subject), job)
+    return find_step(read_assignment(node.state_view, former_domain, node.subject), job)

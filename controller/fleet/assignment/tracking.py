@@ -19,7 +19,7 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_facts
+from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_records
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.runs import DomainRun
@@ -170,7 +170,7 @@ class _StepTracker:
                 set_time(time, now_ms)
                 self._is_changed = True
         start_ms = step.start_time.ToMilliseconds()
-        link = LINK_STATE.read(node.facts, node.domain, node.subject) or connectivity_pb2.LinkState()
+        link = LINK_STATE.read(node.state_view, node.domain, node.subject) or connectivity_pb2.LinkState()
         live_since_ms = link.since.ToMilliseconds() if link.mode in _CONNECTED_MODES else None
         if live_since_ms is not None:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
@@ -314,10 +314,10 @@ class _StepTracker:
         node, domains = self._node, self._list_command_domains(step)
         domain = node.domain if node.domain in domains or not domains else domains[0]
         target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
-        return get_delivery(node.facts, target)
+        return get_delivery(node.state_view, target)
 
     def _list_command_domains(self, step: Step) -> list[str]:
-        return [domain for domain, _ in iter_command_facts(self._node.facts, step.command_id)]
+        return [domain for domain, _ in iter_command_records(self._node.state_view, step.command_id)]
 
     def _observe_report(
         self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
@@ -415,13 +415,13 @@ class _StepTracker:
 
     def _awaits_permit(self, step: Step) -> bool:
         """Returns whether a soaking member of a redundancy group has not been sent an edit of the step's components."""
-        facts, domain = self._node.facts, self._node.domain
+        state_view, domain = self._node.state_view, self._node.domain
         node_id = self._node.subject.partition("/")[2]
         if step.state != StepPhase.SOAKING.value:
             return False
-        if find_group(facts, find_group_rule(facts, domain), domain, node_id) is None:
+        if find_group(state_view, find_group_rule(state_view, domain), domain, node_id) is None:
             return False
-        permitted_names = set(read_permit(facts, domain, node_id).components)
+        permitted_names = set(read_permit(state_view, domain, node_id).components)
         return permitted_names.isdisjoint(_get_component_names(step))
 
     def _has_effect(self, step: Step) -> bool:

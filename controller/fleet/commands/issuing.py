@@ -50,7 +50,7 @@ def derive_command_id(principal: str, request_id: str) -> str:
     return digest.hexdigest()[:ID_DIGITS]
 
 
-def build_command_facts(
+def build_command_records(
     request: command_pb2.IssueCommandRequest,
     command_id: str,
     nodes_by_domain: Mapping[str, tuple[str, ...]],
@@ -78,7 +78,7 @@ def build_command_facts(
         if len(getattr(request, name).encode()) > MAX_REASON_BYTES:
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
     target_count = sum(map(len, nodes_by_domain.values()))
-    facts = {
+    records = {
         domain: records_pb2.CommandRecord(
             command_id=command_id,
             action=request.action,
@@ -94,14 +94,14 @@ def build_command_facts(
         )
         for domain, nodes in nodes_by_domain.items()
     }
-    sizes = [fact.ByteSize() for fact in facts.values()]
+    sizes = [record.ByteSize() for record in records.values()]
     if max(sizes) > MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES or sum(sizes) > MAX_COMMAND_BYTES:
         raise InvalidWrite(
             f"command is too large: the action and target IDs total {sum(sizes)} bytes (limit "
             f"{MAX_COMMAND_BYTES} overall, {MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES} per domain); "
             "split the targets across several commands"
         )
-    return facts
+    return records
 
 
 def check_action(action: command_pb2.Action) -> None:

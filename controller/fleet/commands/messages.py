@@ -86,24 +86,24 @@ def get_delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
-def command_from_fact(domain: str, fact: records_pb2.CommandRecord, timestamp_ms: int) -> CommandForNodes:
+def command_from_record(domain: str, record: records_pb2.CommandRecord, timestamp_ms: int) -> CommandForNodes:
     """Converts a domain's command record to the form that the deliverer uses."""
     semantics = (
         Semantics.AT_MOST_ONCE
-        if fact.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
+        if record.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
         else Semantics.AT_LEAST_ONCE
     )
     return CommandForNodes(
         domain,
-        fact.command_id,
-        fact.action,
+        record.command_id,
+        record.action,
         semantics,
-        tuple(fact.nodes),
-        fact.expire_time.ToMilliseconds(),
+        tuple(record.nodes),
+        record.expire_time.ToMilliseconds(),
         timestamp_ms,
-        fact.traceparent,
-        fact.override_domain if fact.override_constraints else None,
-        fact.job,
+        record.traceparent,
+        record.override_domain if record.override_constraints else None,
+        record.job,
     )
 
 
@@ -184,7 +184,7 @@ _KNOWN_STATES = frozenset(map(int, DeliveryState))
 _STATES_BY_NAME = {state.name: cast("command_pb2.DeliveryState", state.value) for state in DeliveryState}
 
 
-def iter_command_facts(
+def iter_command_records(
     state_view: StateView, command_id: str, also_in: Iterable[str] = ()
 ) -> Iterator[tuple[str, Write[records_pb2.CommandRecord]]]:
     """Yields (domain, write) for every locally known record of a command.
@@ -202,7 +202,7 @@ def list_targets(state_view: StateView, command_id: str, also_in: Iterable[str] 
     """Returns the locally known targets of a command, or an empty list if the command is unknown."""
     return [
         DeliveryTarget(domain, command_id, node)
-        for domain, write in iter_command_facts(state_view, command_id, also_in)
+        for domain, write in iter_command_records(state_view, command_id, also_in)
         for node in write.body().nodes
     ]
 
@@ -271,7 +271,7 @@ def build_command_view(
         also_in: Additional domains in which the command is proposed but not yet committed.
         can_read: Returns whether the caller may read a domain.
     """
-    domain_writes = list(iter_command_facts(state_view, command_id, also_in))
+    domain_writes = list(iter_command_records(state_view, command_id, also_in))
     visible_write = next((write for domain, write in domain_writes if can_read(domain)), None)
     if visible_write is None:
         return None
@@ -282,33 +282,33 @@ def build_command_view(
         if candidate.request_digest == visible_write.request_digest
     ]
     subject = get_command_subject(command_id)
-    fact, principal = visible_write.body(), visible_write.principal
+    record, principal = visible_write.body(), visible_write.principal
     cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
     cancels = [write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))]
-    facts = {domain: write.body() for domain, write in matching_writes}
+    records = {domain: write.body() for domain, write in matching_writes}
     delivery_keys = [
         get_delivery_key(DeliveryTarget(domain, command_id, node))
-        for domain, domain_fact in facts.items()
-        for node in domain_fact.nodes
+        for domain, domain_record in records.items()
+        for node in domain_record.nodes
     ]
     states = Counter(DeliveryState(get_delivery_state(state_view, key)) for key in delivery_keys)
-    states[DeliveryState.PENDING] += fact.target_count - len(delivery_keys)
+    states[DeliveryState.PENDING] += record.target_count - len(delivery_keys)
     finished_count = sum(states[state] for state in TERMINAL_STATES)
     view = command_pb2.Command(
         name=subject,
         id=command_id,
-        action=fact.action,
-        semantics=fact.semantics,
+        action=record.action,
+        semantics=record.semantics,
         principal=principal,
-        issuing_controller=fact.issuing_controller,
-        issue_time=fact.issue_time,
-        expire_time=timestamp(max(each.expire_time.ToMilliseconds() for each in facts.values())),
+        issuing_controller=record.issuing_controller,
+        issue_time=record.issue_time,
+        expire_time=timestamp(max(each.expire_time.ToMilliseconds() for each in records.values())),
         deliveries=command_pb2.DeliveryCounts(**{state.name.lower(): count for state, count in states.items()}),
-        target_count=fact.target_count,
+        target_count=record.target_count,
         finished_target_count=finished_count,
-        done=finished_count >= fact.target_count,
-        reason=fact.reason,
-        override_constraints=fact.override_constraints,
+        done=finished_count >= record.target_count,
+        reason=record.reason,
+        override_constraints=record.override_constraints,
         etag=_compute_etag(state_view, [*cancel_keys, *delivery_keys]),
     )
     if cancels:

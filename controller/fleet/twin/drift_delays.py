@@ -52,11 +52,11 @@ def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
 
 
 def _explain_undelivered(node: AssignedNode, fields: list[str], now_ms: int) -> DriftDelay:
-    verdict = check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
+    verdict = check_change_allowed(node.state_view, node.domain, node.subject, node.desired, now_ms)
     if verdict.reasons:
         message = f"the change is waiting: {'; '.join(verdict.reasons)}"
         return DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
-    state_view, domain, node_id = node.facts, node.domain, node.subject.partition("/")[2]
+    state_view, domain, node_id = node.state_view, node.domain, node.subject.partition("/")[2]
     group = find_group(state_view, find_group_rule(state_view, domain), domain, node_id)
     if group is not None and not read_permit(state_view, domain, node_id).components:
         message = f"the change is waiting for redundancy group {group.name}"
@@ -91,7 +91,7 @@ def _find_delay_causes(
 def _explain_policy_lag(
     node: AssignedNode, policy: str, revision: Revision, now_ms: int
 ) -> tuple[drift_pb2.DelayReason, str]:
-    state_view, domain = node.facts, node.domain
+    state_view, domain = node.state_view, node.domain
     if revision.is_aborted:
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
     if revision.is_paused or why_release_changed(state_view, revision):

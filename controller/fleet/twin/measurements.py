@@ -27,7 +27,7 @@ class NodeChange(enum.Flag):
     #: A policy changed in the node's domain or an ancestor.
     POLICIES = enum.auto()
     #: Anything may have changed.
-    FACTS = enum.auto()
+    RECORDS = enum.auto()
     #: An assignment step advanced without changing a pin. Only rollouts depend on this.
     PROGRESS = enum.auto()
 

@@ -32,7 +32,7 @@ from controller.rpc.rules import (
     severity_checks,
     supply_checks,
 )
-from controller.rpc.rules import checks as fact_checks
+from controller.rpc.rules import checks as record_checks
 from controller.rpc.rules.change import ProposalSnapshot, RecordChange
 from federation.events.aspects import (
     ARTIFACT,
@@ -88,7 +88,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         severity_checks.check_versions,
     ),
     PLACEMENT: (
-        fact_checks.check_move,
+        record_checks.check_move,
         policy_checks.check_move,
         freeze_checks.check_move,
         approval_checks.check_move,
@@ -96,7 +96,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     ),
     JOIN_TOKEN: (policy_checks.check_join_token,),
     ENDORSEMENT_KEY: (policy_checks.check_endorsement_key,),
-    LIFECYCLE: (fact_checks.check_lifecycle,),
+    LIFECYCLE: (record_checks.check_lifecycle,),
     COMMAND: (
         policy_checks.check_command,
         freeze_checks.check_command,
@@ -104,9 +104,9 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_recovery_mode,
         secret_checks.record_secrets,
     ),
-    RELATIONSHIP: (fact_checks.check_edge,),
+    RELATIONSHIP: (record_checks.check_edge,),
     ARTIFACT: (
-        fact_checks.check_measurements,
+        record_checks.check_measurements,
         policy_checks.check_artifact,
         policy_checks.check_supply_policy,
         approval_checks.check_artifact,
@@ -132,8 +132,8 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_recovery_mode,
         secret_checks.record_secrets,
     ),
-    DOMAIN_SPEC: (fact_checks.check_domain_existence,),
-    ROLE_BINDING: (fact_checks.check_binding, fact_checks.check_binding_after_restore),
+    DOMAIN_SPEC: (record_checks.check_domain_existence,),
+    ROLE_BINDING: (record_checks.check_binding, record_checks.check_binding_after_restore),
     SUPPLY_POLICY: (policy_checks.check_supply_policy,),
 }
 

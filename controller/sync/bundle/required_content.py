@@ -85,7 +85,7 @@ async def find_required_content(
         }
         async for node, platform in _iter_nodes(state, domain, supply_policy):
             domain_platforms.add(platform)
-            desired = effective_state(node.facts, domain, node.subject, inherited_policies).desired
+            desired = effective_state(node.state_view, domain, node.subject, inherited_policies).desired
             releases = node.releases() | {
                 (field.component, target_version) for field, target_version in get_declared_versions(desired).items()
             }

@@ -150,7 +150,7 @@ class Checks:
     def _check_pin(self, node: Node, old: AssignedNode, new: AssignedNode) -> None:
         """I18: a pin without a step, and so without a slot, gives the node nothing new to run."""
         rollouts = self._rollouts
-        declaration = rollouts.declaration(new.facts, new.domain, node)
+        declaration = rollouts.declaration(new.state_view, new.domain, node)
         before, after = (declaration.merge(rollouts.specs(rollouts.pins(e))) for e in (old, new))
         for name, wanted in after.items():
             if VERSION in wanted and wanted != before.get(name):
@@ -168,7 +168,7 @@ class Checks:
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
             return
         lead_domain = _find_lead(run.owner, new)
-        lead, nodes = read_run_record(new.facts, run, lead_domain), self._rollouts.nodes.values()
+        lead, nodes = read_run_record(new.state_view, run, lead_domain), self._rollouts.nodes.values()
         if not (start.node_class.is_broken or self._is_canary(run.name, lead, start, new)):
             require(
                 any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
@@ -179,7 +179,9 @@ class Checks:
     def _is_canary(self, name: str, lead: RolloutRun, start: StepStart, node: AssignedNode) -> bool:
         rollouts = self._rollouts
         # A failed member joins the first wave if its partner is in it.
-        if start.wave == 0 and rollouts.groups.is_failed_member(node.facts, node.domain, rollouts.nodes[start.node]):
+        if start.wave == 0 and rollouts.groups.is_failed_member(
+            node.state_view, node.domain, rollouts.nodes[start.node]
+        ):
             return True
         if _find_lead(owner := name.split("/")[1], node) != owner:
             return start.node in lead.canaries
@@ -213,7 +215,7 @@ class Checks:
             return
         # The same commit can replace the lead's record that admitted this step with one for a newer revision.
         run = DomainRun(policy.owner, policy.owner, policy.subject)
-        leads = (read_run_record(view, run, lead_domain) for view in (new.facts, committed_state(new.facts)))
+        leads = (read_run_record(view, run, lead_domain) for view in (new.state_view, committed_state(new.state_view)))
         lead = next((lead for lead in leads if lead.target == revision.id), RolloutRun())
         if self._is_canary(name, lead, start, new):
             return
@@ -221,7 +223,7 @@ class Checks:
         is_open = revision.is_stable or max(1, start.wave) < lead.released_waves
         if is_in_site:
             is_open = revision.has_passed_waves or start.wave < lead.released_waves
-            tree = get_authority_table(new.facts)
+            tree = get_authority_table(new.state_view)
             has_soaked_in_site = any(
                 each in nodes[canary].soaked and tree.is_within(nodes[canary].domain, lead_domain)
                 for canary, each in edit.steps
@@ -315,8 +317,8 @@ class Checks:
 
 def _find_lead(owner: str, node: AssignedNode) -> str:
     """Returns the domain that opens a node's waves, as the deciding controller knows it."""
-    path = get_authority_table(node.facts).get_path(node.domain) or ()
-    return find_lead(owner, path, list_known_sites(node.facts))
+    path = get_authority_table(node.state_view).get_path(node.domain) or ()
+    return find_lead(owner, path, list_known_sites(node.state_view))
 
 
 def _list_node_commands(state: FederationState, node: Node) -> set[str]:

@@ -81,33 +81,33 @@ class Groups:
                 f"{node.name} restarts while {other.name} is not serving",
             )
 
-    def is_failed_member(self, facts: StateView, domain: str, node: Node) -> bool:
+    def is_failed_member(self, state_view: StateView, domain: str, node: Node) -> bool:
         """Returns whether a member is known to be down. Its update is a repair, which need not wait for its wave."""
-        if not _find_group(facts, domain, node):
+        if not _find_group(state_view, domain, node):
             return False
-        report = ACTUAL_STATE.read(facts, domain, node.subject) or node_pb2.ActualState()
+        report = ACTUAL_STATE.read(state_view, domain, node.subject) or node_pb2.ActualState()
         return report.runtime.health == node_pb2.RUNTIME_HEALTH_FAILED
 
 
-def _find_group(facts: StateView, domain: str, node: Node) -> str:
+def _find_group(state_view: StateView, domain: str, node: Node) -> str:
     """Returns the name of a node's group if the node is in `domain`, or else an empty string."""
-    root = DOMAIN_SPEC.read(facts, ROOT, f"domains/{ROOT}")
-    node_at = find_node(facts, node.subject) if root and root.redundancy_groups.label else None
+    root = DOMAIN_SPEC.read(state_view, ROOT, f"domains/{ROOT}")
+    node_at = find_node(state_view, node.subject) if root and root.redundancy_groups.label else None
     if node_at is None or node_at.placement.domain != domain:
         return ""
-    spec = NODE_SPEC.read(facts, domain, node.subject) or node_pb2.NodeSpec()
+    spec = NODE_SPEC.read(state_view, domain, node.subject) or node_pb2.NodeSpec()
     return spec.labels.get(GROUP_LABEL, "")
 
 
-def _is_available(facts: StateView, domain: str, node: Node) -> bool:
-    link = LINK_STATE.read(facts, domain, node.subject) or connectivity_pb2.LinkState()
-    report = ACTUAL_STATE.read(facts, domain, node.subject) or node_pb2.ActualState()
+def _is_available(state_view: StateView, domain: str, node: Node) -> bool:
+    link = LINK_STATE.read(state_view, domain, node.subject) or connectivity_pb2.LinkState()
+    report = ACTUAL_STATE.read(state_view, domain, node.subject) or node_pb2.ActualState()
     update_states = [update.state for each in report.components for update in each.updates[:1]]
-    steps = read_assignment(facts, domain, node.subject).steps
+    steps = read_assignment(state_view, domain, node.subject).steps
     return (
         link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
         and report.runtime.health == node_pb2.RUNTIME_HEALTH_OK
         and node_pb2.UPDATE_STATE_APPLYING not in update_states
         and not any(step.state in map(int, _OUT_OF_SERVICE) for step in steps)
-        and not read_permit(facts, domain, node.name).HasField("grant_time")
+        and not read_permit(state_view, domain, node.name).HasField("grant_time")
     )

@@ -78,9 +78,9 @@ class Rollouts:
         assert leader is not None
         return leader
 
-    def declaration(self, facts: StateView, domain: str, node: Node) -> Declaration:
+    def declaration(self, state_view: StateView, domain: str, node: Node) -> Declaration:
         """Returns a node's path, tags and override."""
-        return Declaration.read(facts, get_authority_table(facts).get_path(domain) or (domain,), node.subject)
+        return Declaration.read(state_view, get_authority_table(state_view).get_path(domain) or (domain,), node.subject)
 
     def pins(self, node: AssignedNode) -> dict[Policy, str]:
         """Returns the ID of each revision that a node holds."""

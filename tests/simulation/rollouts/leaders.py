@@ -257,8 +257,8 @@ class Leader:
             assignments,
         )
 
-    def _own_domain_of(self, facts: StateView, node: Node) -> str:
-        node_at = find_node(facts, node.subject)
+    def _own_domain_of(self, state_view: StateView, node: Node) -> str:
+        node_at = find_node(state_view, node.subject)
         domain = node_at.placement.domain if node_at else ""
         return domain if self._engine.roles.tracks_steps(domain) else ""
 

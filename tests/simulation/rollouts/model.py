@@ -60,10 +60,10 @@ class Policy(NamedTuple):
         """The resource name."""
         return f"domains/{self.owner}/{self.subject}"
 
-    def read(self, facts: StateView) -> policy_pb2.PolicySpec | None:
+    def read(self, state_view: StateView) -> policy_pb2.PolicySpec | None:
         """Returns the spec that `export` would write, or None if the policy does not exist."""
-        is_present = exists(facts, self.owner, self.subject)
-        return POLICY.read(facts, self.owner, self.subject) if is_present else None
+        is_present = exists(state_view, self.owner, self.subject)
+        return POLICY.read(state_view, self.owner, self.subject) if is_present else None
 
 
 @dataclass(slots=True)
@@ -92,10 +92,10 @@ class Declaration(NamedTuple):
     override: Spec
 
     @classmethod
-    def read(cls, facts: StateView, path: tuple[str, ...], subject: str) -> Declaration:
+    def read(cls, state_view: StateView, path: tuple[str, ...], subject: str) -> Declaration:
         """Reads the declaration of a node in the last domain of `path`."""
-        spec = NODE_SPEC.read(facts, path[-1], subject) or node_pb2.NodeSpec()
-        return cls(path, spec.tags, spec_of(DESIRED_STATE.read(facts, path[-1], subject)))
+        spec = NODE_SPEC.read(state_view, path[-1], subject) or node_pb2.NodeSpec()
+        return cls(path, spec.tags, spec_of(DESIRED_STATE.read(state_view, path[-1], subject)))
 
     def is_selected(self, policy: Policy, spec: policy_pb2.PolicySpec | None) -> bool:
         """Returns whether a policy with this spec applies to the node."""
@@ -135,9 +135,9 @@ def find_lead(owner: str, path: Sequence[str], sites: Collection[str]) -> str:
     return next((each for each in reversed(path) if each == owner or each in sites), owner)
 
 
-def list_known_sites(facts: StateView) -> list[str]:
+def list_known_sites(state_view: StateView) -> list[str]:
     """Returns the domains whose link a controller knows to be manual."""
-    records = get_authority_table(facts).records
+    records = get_authority_table(state_view).records
     return [name for name in records if records[name].sync.mode == authority_pb2.SYNC_MODE_MANUAL]
 
 
@@ -147,10 +147,10 @@ def format_window(start_ms: int) -> str:
     return "-".join(f"{minute // 60:02}:{minute % 60:02}" for minute in minutes)
 
 
-def is_restricted(facts: StateView, path: Sequence[str], subject: str, now_ms: int) -> bool:
+def is_restricted(state_view: StateView, path: Sequence[str], subject: str, now_ms: int) -> bool:
     """Returns whether a freeze or a closed window applies to a node in the last domain of `path`."""
-    domains = [DOMAIN_SPEC.read(facts, each, f"domains/{each}") or domain_pb2.DomainSpec() for each in path]
-    override = DESIRED_STATE.read(facts, path[-1], subject) or node_pb2.DesiredState()
+    domains = [DOMAIN_SPEC.read(state_view, each, f"domains/{each}") or domain_pb2.DomainSpec() for each in path]
+    override = DESIRED_STATE.read(state_view, path[-1], subject) or node_pb2.DesiredState()
     windows = [override.constraints, *(domain.constraints for domain in domains)]
     start_minutes = (60 * int(window[:2]) + int(window[3:5]) for each in windows if (window := each.maintenance_window))
     return any((now_ms // MINUTE_MS - start) % DAY_MINUTES >= WINDOW_MINUTES for start in start_minutes) or any(

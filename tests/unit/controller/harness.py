@@ -272,12 +272,12 @@ class Controller:
         """Registers a node."""
 
         def decide(proposal: Proposal) -> None:
-            facts: dict[Aspect, Any] = {
+            records: dict[Aspect, Any] = {
                 EXISTENCE: records_pb2.Existence(exists=True),
                 PLACEMENT: records_pb2.Placement(domain=domain, epoch=epoch),
                 NODE_SPEC: node_pb2.NodeSpec(),
             }
-            for aspect, body in facts.items():
+            for aspect, body in records.items():
                 proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")
 
         await self.submit(decide)
@@ -315,8 +315,8 @@ class Controller:
         """Declares which of its `certificates` is the certificate authority of a domain."""
         assert self.certificates is not None
         known = to_der(self.certificates.authorities[domain].certificate)
-        fact = records_pb2.CertificateAuthority(domain=domain, certificates=[known])
-        await self.write(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY), fact, "user:test")
+        record = records_pb2.CertificateAuthority(domain=domain, certificates=[known])
+        await self.write(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY), record, "user:test")
 
     async def receive_from(self, other: Controller) -> None:
         """Receives all missing runs of the other controller's log, as in a sync session."""
@@ -331,7 +331,7 @@ class Controller:
     # Its state.
 
     def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
-        """Returns the value of a fact, or None."""
+        """Returns the value of a record, or None."""
         winner = self.state.winner(Key(domain, subject, aspect))
         return winner.body() if winner is not None else None
 

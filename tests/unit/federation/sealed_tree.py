@@ -60,8 +60,8 @@ def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Rec
     return at.submit(receive)
 
 
-def facts(state: FederationState) -> dict[str, object]:
-    """Returns the facts of a state, which must not depend on the order in which they arrived."""
+def records(state: FederationState) -> dict[str, object]:
+    """Returns the records of a state, which must not depend on the order in which they arrived."""
     return {
         "table": {key: tuple(sorted(write.raw for write in siblings)) for key, siblings in state.table.items()},
         "authority": dict(state.authority.records),

@@ -19,7 +19,7 @@ SEAL = event_pb2.Seal()
 
 
 def pending(reason: str) -> str:
-    """The reason of a run that later facts may bring into effect."""
+    """The reason of a run that later records may bring into effect."""
     assert reason in PENDING_REASONS
     return reason
 
@@ -199,8 +199,8 @@ def test_controller_cannot_grant_itself(root: MemoryController, region: MemoryCo
 
 
 def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
-    fact = records_pb2.CertificateAuthority(domain=domain)
-    writer.submit(lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="x"))
+    record = records_pb2.CertificateAuthority(domain=domain)
+    writer.submit(lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, record, principal="x"))
     return last_run(writer)
 
 

@@ -25,7 +25,7 @@ from souverix.internal.v1.records_pb2 import Existence, LogRolledBack, StreamSea
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, taken, version
+from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, taken, version
 
 HOUR_MS = 3_600_000
 
@@ -109,7 +109,7 @@ def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(t
         root.receive_from(region)
 
     assert version(root.state) == "second"
-    assert facts(root.replayed()) == facts(root.state)
+    assert records(root.replayed()) == records(root.state)
 
 
 def test_a_zone_does_not_inherit_a_claim_on_the_roots_future(tree: Tree) -> None:

@@ -18,7 +18,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.node_pb2 import DesiredState
 from tests.federation_fixture import MemoryController
 from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, facts
+from tests.unit.federation.sealed_tree import ZONE, Tree, records
 
 KEY = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
@@ -43,7 +43,7 @@ def test_writes_that_cite_each_other_conflict_in_any_order() -> None:
     for commit in reversed(tree.zone.commits[-2:]):
         tree.root.receive(tree.region.name, commit.runs[0])
 
-    assert facts(tree.root.state) == facts(tree.region.state)
+    assert records(tree.root.state) == records(tree.region.state)
     assert len(tree.root.state.siblings(KEY)) == 2
     resolution = write(tree.root)
     assert tree.root.state.siblings(KEY) == (resolution,)
@@ -90,7 +90,7 @@ def test_pruning_keeps_a_write_whose_successor_omits_its_context(omitted: str) -
         finder.scan(commit)
     region.commits = prune_commits(region.commits, finder.events)
 
-    assert facts(region.replayed()) == facts(region.state)
+    assert records(region.replayed()) == records(region.state)
     assert list(finder.events.values()) == [{second.sequence}]
 
 

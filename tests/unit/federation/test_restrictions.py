@@ -27,7 +27,7 @@ from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import MemoryController, controller_below
 from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, taken, version
+from tests.unit.federation.sealed_tree import ZONE, Tree, records, runs_of, stream_of, taken, version
 
 # What a seal voids.
 
@@ -383,8 +383,8 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
         for _ in writers:
             for run in runs_of(*writers):
                 taken(observer, run)
-        assert facts(observer.replayed()) == facts(observer.state)
-        outcomes.append(facts(observer.state))
+        assert records(observer.replayed()) == records(observer.state)
+        outcomes.append(records(observer.state))
     assert outcomes[0] == outcomes[1]
 
 

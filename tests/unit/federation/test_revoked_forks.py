@@ -20,7 +20,7 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, version
+from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, version
 from tests.unit.federation.session_wire import connected
 
 
@@ -57,7 +57,7 @@ def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -
     assert not above.session.scope.state.validity.invalidations_to_preload().contradicted
     assert all(side.session.is_in_sync for side in connected(tree.region, tree.root))
     assert version(tree.root.state) == "new2"
-    assert facts(tree.root.state)["table"] == facts(tree.region.state)["table"]
+    assert records(tree.root.state)["table"] == records(tree.region.state)["table"]
 
 
 @pytest.mark.parametrize("hides_events", [False, True])

@@ -242,7 +242,7 @@ def test_peer_chain_is_compared_with_the_local_chain() -> None:
     assert unaudited.find_mismatch(fork) is RootChainMismatch.FOREIGN
 
 
-# As facts.
+# As records.
 
 
 def fresh(root: MemoryController) -> FederationState:
@@ -362,4 +362,4 @@ def test_fingerprint_depends_on_the_configured_chain_but_not_on_learned_rotation
     assert plain.fingerprint != RootChain(VERIFIER, R1.public_key, chain).fingerprint
     taught = RootChain(VERIFIER, R0.public_key)
     taught.add(chain[0])
-    assert taught.fingerprint == RootChain(VERIFIER, R0.public_key).fingerprint, "facts are no grounds"
+    assert taught.fingerprint == RootChain(VERIFIER, R0.public_key).fingerprint, "records are no grounds"

@@ -40,7 +40,7 @@ def receive(proposal: Proposal, run: event_pb2.Run) -> ReceiveResult:
     return proposal.receive("a peer", run)
 
 
-def facts(state: FederationState) -> object:
+def records(state: FederationState) -> object:
     return (
         dict(state.table.items()),
         state.streams.keys(),
@@ -77,7 +77,7 @@ def test_replaying_the_log_reproduces_the_state(root: MemoryController, region: 
     region.write_policy("region-a", "v4")
 
     for controller in (root, region, zone):
-        assert facts(controller.replayed()) == facts(controller.state)
+        assert records(controller.replayed()) == records(controller.state)
 
 
 def test_commit_out_of_order_is_a_corrupt_log(root: MemoryController) -> None:
@@ -147,7 +147,7 @@ def test_table_is_independent_of_record_order(root: MemoryController, region: Me
         for source in (*sources[turn:], *sources[:turn]):
             stranger.receive_from(source)
         assert not any(held.waiting for held in stranger.state.streams.values())
-        assert facts(stranger.replayed()) == facts(stranger.state)
+        assert records(stranger.replayed()) == records(stranger.state)
         tables.append(dict(stranger.state.table.items()))
     assert tables[0] == tables[1] == tables[2]
 
@@ -209,7 +209,7 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
 
     assert (held.applied, len(held.waiting)) == (held.received, 0)
     assert get_version() == "v2"
-    assert facts(observer.replayed()) == facts(observer.state)
+    assert records(observer.replayed()) == records(observer.state)
 
 
 def test_quarantining_a_stream_does_not_affect_others(root: MemoryController, region: MemoryController) -> None:

@@ -13,7 +13,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.deployment import Deployment, deployed
 from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
-from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone, ZoneConfig
+from tools.benchmarks.growth.simulated_zone import Record, SimulatedZone, ZoneConfig
 from tools.benchmarks.growth.stall_probe import enable_health_listener
 from tools.benchmarks.growth.zone_group import ZoneGroup, run_event_loop
 from tools.benchmarks.report import say
@@ -22,8 +22,8 @@ from tools.benchmarks.swarm.nodes import actual_state, creation, node_id
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
-#: Returns facts about a node, given its domain and number.
-FactBuilder = Callable[[str, int], Iterable[Fact]]
+#: Returns records about a node, given its domain and number.
+RecordBuilder = Callable[[str, int], Iterable[Record]]
 
 NODES_PER_COMMIT = 100
 
@@ -41,21 +41,21 @@ class Region(ZoneGroup[SimulatedZone]):
         self._controllers = [plan.domain for plan in deployment.plans if plan.replicas]
         self._nodes = 0
         self._random = random.Random(1)
-        self._last_reports: dict[SimulatedZone, Fact] = {}
+        self._last_reports: dict[SimulatedZone, Record] = {}
 
-    def grow(self, nodes: int, build_extra_facts: FactBuilder = lambda *_: ()) -> None:
+    def grow(self, nodes: int, build_extra_records: RecordBuilder = lambda *_: ()) -> None:
         """Adds nodes until there are `nodes`, and waits until the root has indexed them.
 
-        `build_extra_facts` supplies facts in addition to each node's spec, desired state, report and link state.
+        `build_extra_records` supplies records in addition to each node's spec, desired state, report and link state.
         """
         added, self._nodes = range(self._nodes, nodes), nodes
         for index, first in enumerate(added[: len(self.zones)]):
             zone, numbers = self.zones[first % len(self.zones)], added[index :: len(self.zones)]
             for start in range(0, len(numbers), NODES_PER_COMMIT):
                 batch = numbers[start : start + NODES_PER_COMMIT]
-                facts = [fact for number in batch for fact in self._build_node(zone, number)]
-                facts += [fact for number in batch for fact in build_extra_facts(zone.domain, number)]
-                self._call(zone.write, facts)
+                records = [record for number in batch for record in self._build_node(zone, number)]
+                records += [record for number in batch for record in build_extra_records(zone.domain, number)]
+                self._call(zone.write, records)
         for domain in reversed(self._controllers):
             self._wait_until_indexed(domain)
 
@@ -94,7 +94,7 @@ class Region(ZoneGroup[SimulatedZone]):
             lambda: count_indexed_nodes(self.deployment, domain) == self._nodes, f"all nodes at {domain}", TIMEOUT_S
         )
 
-    def _build_node(self, zone: SimulatedZone, number: int) -> Iterator[Fact]:
+    def _build_node(self, zone: SimulatedZone, number: int) -> Iterator[Record]:
         request, now = creation(number), {"seconds": int(time.time())}
         node, live = request.node_id, connectivity_pb2.CONNECTIVITY_MODE_LIVE
         yield node, "placement", records_pb2.Placement(domain=zone.domain, epoch=1)
@@ -105,7 +105,7 @@ class Region(ZoneGroup[SimulatedZone]):
         yield node, "lifecycle", lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
         yield (node, "link_state", connectivity_pb2.LinkState(mode=live, since=now, last_seen_time=now))
 
-    def _build_report(self, number: int) -> Fact:
+    def _build_report(self, number: int) -> Record:
         state = node_pb2.ActualState.FromString(_serialize_state(number))
         state.report_time.GetCurrentTime()
         state.components[0].values["sessions"] = str(self._random.randrange(5000))

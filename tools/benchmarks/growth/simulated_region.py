@@ -19,7 +19,7 @@ from federation.writes.domains import declare_domain
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2
-from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone, ZoneConfig
+from tools.benchmarks.growth.simulated_zone import Record, SimulatedZone, ZoneConfig
 from tools.benchmarks.swarm.nodes import actual_state, creation
 
 #: Of every `PERIOD` zones, one is partitioned, one has a failed node, and one has a drifting node.
@@ -34,7 +34,7 @@ def zone_id(zone: int) -> str:
     return f"z{zone:04}"
 
 
-def build_nodes(zone: int, count: int) -> Iterator[Fact]:
+def build_nodes(zone: int, count: int) -> Iterator[Record]:
     """Yields the records of a zone's connected nodes."""
     since = {"seconds": int(time.time()) - 3600}
     link = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE", since=since, last_seen_time=since)
@@ -50,7 +50,7 @@ def build_nodes(zone: int, count: int) -> Iterator[Fact]:
         yield report
 
 
-def build_report(zone: int, number: int = 0, *, has_failed: bool = False) -> Fact:
+def build_report(zone: int, number: int = 0, *, has_failed: bool = False) -> Record:
     """Returns a new report of one of a zone's nodes. The first node has the zone's problem, if there is one."""
     report, problem = actual_state(zone + number), None if number else zone % PERIOD
     report.report_time.FromMilliseconds(wall_ms())
@@ -79,12 +79,12 @@ class SimulatedRegion(SimulatedZone):
             self.set_links(batch, is_up=True)
         self.set_links((zone for zone in zones if zone % PERIOD == PARTITIONED), is_up=False)
 
-    def write_in(self, zone: int, facts: Iterable[Fact]) -> None:
-        """Writes facts about a zone's nodes as that zone's controller."""
+    def write_in(self, zone: int, records: Iterable[Record]) -> None:
+        """Writes records about a zone's nodes as that zone's controller."""
         domain = zone_id(zone)
         identity = Identity(get_controller_id_for_domain(domain), domain, "1")
         signer = self._zone_signers[zone]
-        self._write_facts(Proposal(self._state, identity, self._clock, signer, wall_ms()), facts)
+        self._write_records(Proposal(self._state, identity, self._clock, signer, wall_ms()), records)
 
     def set_links(self, zones: Iterable[int], *, is_up: bool) -> None:
         """Records that zones have connected or disconnected."""

@@ -45,7 +45,7 @@ from souverix.trust.keys import Ed25519Verifier
 from tools.lab.layout import DomainPlan, LocalLayout
 
 #: A node ID, an aspect name and the aspect's value.
-Fact = tuple[str, str, Any]
+Record = tuple[str, str, Any]
 
 
 class ZoneConfig(NamedTuple):
@@ -117,13 +117,13 @@ class SimulatedZone:
         """Returns whether the zone has applied an ancestor domain's policy."""
         return f"policies/{policy}" in self._state.iter_subjects(domain, "policies")
 
-    def write(self, facts: Iterable[Fact]) -> None:
-        """Writes facts about the zone's nodes in one commit."""
-        self._write_facts(self._propose(), facts)
+    def write(self, records: Iterable[Record]) -> None:
+        """Writes records about the zone's nodes in one commit."""
+        self._write_records(self._propose(), records)
 
-    def _write_facts(self, proposal: Proposal, facts: Iterable[Fact]) -> None:
+    def _write_records(self, proposal: Proposal, records: Iterable[Record]) -> None:
         domain = proposal.identity.domain
-        for node, aspect, body in facts:
+        for node, aspect, body in records:
             proposal.write(domain, f"nodes/{node}", ASPECTS[aspect], body, principal=f"node:{node}")
         self._commit(proposal)
 

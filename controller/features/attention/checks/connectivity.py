@@ -119,7 +119,7 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
         return
     changes = node.history(node.subject, LINK_STATE)[-MAX_RECENT_CHANGES:]
     times_ms = (
-        get_effective_ms(node.facts, node.key(LINK_STATE), write)
+        get_effective_ms(node.state_view, node.key(LINK_STATE), write)
         for write in changes
         if not is_scheduled_connection(write.body())
     )

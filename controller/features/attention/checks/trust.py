@@ -49,9 +49,11 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether two domains claim a node. The item's start time is the time of the later claim."""
     if not node.located_node.placement.disputed:
         return
-    keys = (Key(domain, node.subject, PLACEMENT) for domain in get_subject_domains(node.facts, node.subject))
+    keys = (Key(domain, node.subject, PLACEMENT) for domain in get_subject_domains(node.state_view, node.subject))
     claims_ms = [
-        get_effective_ms(node.facts, key, write) for key in keys if (write := node.facts.winner(key)) is not None
+        get_effective_ms(node.state_view, key, write)
+        for key in keys
+        if (write := node.state_view.winner(key)) is not None
     ]
     message = "claimed by two domains: two controllers moved the node while they were disconnected from each other"
     since_ms = max(claims_ms, default=0)
@@ -113,7 +115,7 @@ SUPPLY_CHAIN_VIOLATION = AttentionKind(
 
 
 def _has_supply_policy(fleet: NodeBatch) -> Mask:
-    enforcement_mode = SupplyPolicyEvaluator(fleet.facts, fleet.now_ms).mode
+    enforcement_mode = SupplyPolicyEvaluator(fleet.state_view, fleet.now_ms).mode
     return fleet.where(lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF, "domain")
 
 
@@ -142,7 +144,7 @@ def _describe_desired_violation(
 
 def _violating_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Vectorized equivalent of `check_supply_chain`."""
-    policy = SupplyPolicyEvaluator(fleet.facts, fleet.now_ms)
+    policy = SupplyPolicyEvaluator(fleet.state_view, fleet.now_ms)
     is_running = fleet.where(partial(_describe_running_violation, policy), "domain", "installed")
     is_desired = fleet.where(partial(_describe_desired_violation, policy), "domain", "target_versions")
     severity = np.where(is_running, Severity.HIGH, Severity.MEDIUM)
@@ -197,7 +199,7 @@ def _attestation_candidates(fleet: NodeBatch) -> Mask:
     has_attested = fleet.column("integrity") > 0
     if not has_attested.any():
         return has_attested
-    return has_attested & fleet.where(partial(_should_report_attestation, fleet.facts), "domain")
+    return has_attested & fleet.where(partial(_should_report_attestation, fleet.state_view), "domain")
 
 
 def _unverified_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
@@ -223,7 +225,7 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     Failures are reported during maintenance too, because the node may have been tampered with while it was serviced.
     """
     attestation = node.value(ATTESTATION)
-    if attestation is None or not _should_report_attestation(node.facts, node.domain):
+    if attestation is None or not _should_report_attestation(node.state_view, node.domain):
         return
     state = evaluate_integrity(attestation, node.now_ms)
     since_time = (

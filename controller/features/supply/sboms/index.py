@@ -212,7 +212,7 @@ class LiveSboms:
             self._requeue_domains(self._releases.invalidate_all())
 
     def _on_rows(self, rows: Rows, change: NodeChange) -> None:
-        if NodeChange.FACTS in change and self._pending_nodes.add_changed(rows):
+        if NodeChange.RECORDS in change and self._pending_nodes.add_changed(rows):
             self.nodes.revision += 1  # A deleted node is not indexed again, but changes results too.
             self._queue.scan(self._pending_nodes.pop_groups)
 

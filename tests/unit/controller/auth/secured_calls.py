@@ -54,9 +54,9 @@ class Region:
     def state_authority(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
         """A parent's statement, as bootstrap makes it."""
         writer = by or self.controller
-        fact = records_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
+        record = records_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
         writer.submit(
-            lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test")
+            lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, record, principal="user:test")
         )
         if writer.last_applied is not None:
             self.authenticator.on_commit(writer.last_applied)

@@ -24,7 +24,7 @@ REPLACED, ZONE = (authority_below(GLOBAL, "zone", NOW) for _ in range(2))
 SUCCESSOR = GLOBAL.issue_ca(ZONE.key.public_key(), "zone-b", NOW)
 
 
-def fact(domain: str, in_use: x509.Certificate, *former: x509.Certificate) -> CertificateAuthority:
+def record(domain: str, in_use: x509.Certificate, *former: x509.Certificate) -> CertificateAuthority:
     withdrawn = [{"certificate": to_der(each)} for each in former]
     return CertificateAuthority(domain=domain, certificates=[to_der(in_use)], withdrawn=withdrawn)
 
@@ -34,7 +34,7 @@ def former_domains(present: CertificateAuthority) -> FormerDomains:
     root.declare("zone-b", ROOT)
     root.submit(lambda p: p.write(*trust_key("zone-b"), present, principal="user:test"))
     notice = sign_notice(ZONE, (ROOT, "zone-b")).SerializeToString().hex()
-    trust = fact("zone", ZONE.certificate, REPLACED.certificate).SerializeToString().hex()
+    trust = record("zone", ZONE.certificate, REPLACED.certificate).SerializeToString().hex()
     move = PastMove("zone", "zone-b", "zone-b-control", "global-control", [], notice, trust)
     return FormerDomains(root.state, "zone-b", [move])
 
@@ -44,7 +44,7 @@ def leaf(authority: IssuingCa, kind: Kind = Kind.NODE) -> x509.Certificate:
 
 
 def test_only_machine_certificates_from_the_moved_ca_are_accepted() -> None:
-    former = former_domains(fact("zone-b", SUCCESSOR))
+    former = former_domains(record("zone-b", SUCCESSOR))
     assert former.find_issuer(leaf(ZONE)) == ZONE.certificate
     assert former.find_issuer(leaf(ZONE, Kind.USER)) is None
     assert former.find_issuer(leaf(REPLACED)) is None
@@ -53,12 +53,12 @@ def test_only_machine_certificates_from_the_moved_ca_are_accepted() -> None:
 
 def test_rotation_after_a_move_also_withdraws_the_former_ca() -> None:
     other = authority_below(GLOBAL, "zone-b", NOW).certificate
-    former = former_domains(fact("zone-b", other, SUCCESSOR))
+    former = former_domains(record("zone-b", other, SUCCESSOR))
     assert former.find_issuer(leaf(ZONE)) is None
     assert ZONE.certificate in [each.certificate for each in former.withdrawn_cas("zone")]
 
 
 def test_machine_identities_include_the_identity_before_the_move() -> None:
     moved = certificate_identity(leaf(IssuingCa(ZONE.key, (SUCCESSOR, *GLOBAL.certificates))))
-    identities = former_domains(fact("zone-b", SUCCESSOR)).all_identities(moved)
+    identities = former_domains(record("zone-b", SUCCESSOR)).all_identities(moved)
     assert identities == {str(moved), str(certificate_identity(leaf(ZONE)))}

@@ -212,7 +212,7 @@ def test_rotation_queues_every_child_whose_inputs_changed(steps: Steps) -> None:
     state, reconciler = root.state, RotationReconciler(mock_replica(root), None, Mock())
 
     def read_inputs(child: str) -> object:
-        records = [trust.fact for trust in trust_on_path(state, child)]
+        records = [trust.record for trust in trust_on_path(state, child)]
         return records, report_key(child).read(state), is_recovering(state, root.identity)
 
     inputs = {}

@@ -24,32 +24,32 @@ def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
 
 def test_events_are_pending_until_the_local_audit_entry_is_applied() -> None:
     state = root_controller().state
-    facts = PendingAudit(state)
-    facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
-    [record] = facts.records(10)
+    records = PendingAudit(state)
+    records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    [record] = records.records(10)
     assert (record.suppressed_count, record.action) == (3, RUN_QUARANTINED)
 
-    facts.record_commit(AppliedCommit(2, audits=[audit_item("someone-else", record)]))
-    assert facts.records(10) == [record]
+    records.record_commit(AppliedCommit(2, audits=[audit_item("someone-else", record)]))
+    assert records.records(10) == [record]
     late = AppliedCommit(3, quarantined=[(stream_of(1), "SEAL_INVALID")])
     late.audits.append(audit_item(state.controller, record))
-    facts.record_commit(late)
-    assert [r.suppressed_count for r in facts.records(10)] == [1]
+    records.record_commit(late)
+    assert [r.suppressed_count for r in records.records(10)] == [1]
 
 
 def test_streams_beyond_the_limit_share_one_counter() -> None:
-    facts = PendingAudit(root_controller().state)
+    records = PendingAudit(root_controller().state)
     for number in range(MAX_GROUPS + 50):
-        facts.record_commit(AppliedCommit(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
-    assert len(facts.unaudited) == MAX_GROUPS + 1
-    rest = facts.records(MAX_GROUPS + 1)[-1]
+        records.record_commit(AppliedCommit(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
+    assert len(records.unaudited) == MAX_GROUPS + 1
+    rest = records.records(MAX_GROUPS + 1)[-1]
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)
 
 
 def test_pending_counts_survive_a_restart() -> None:
-    facts = PendingAudit(root_controller().state)
-    facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    records = PendingAudit(root_controller().state)
+    records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     again = PendingAudit(root_controller().state)
-    again.restore(facts.serialize())
-    assert again.unaudited == facts.unaudited
-    assert again.records(10) == facts.records(10)
+    again.restore(records.serialize())
+    assert again.unaudited == records.unaudited
+    assert again.records(10) == records.records(10)

@@ -12,7 +12,7 @@ from tests.unit.node.made_up import NODE
 from tools.lab.waiting import until
 
 
-def fact(controller: Controller, aspect: str) -> Any:
+def record(controller: Controller, aspect: str) -> Any:
     return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 

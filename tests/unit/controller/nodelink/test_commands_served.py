@@ -281,8 +281,8 @@ async def test_command_has_one_record_per_domain_and_waits_for_remote_controller
     assert view.deliveries == command_pb2.DeliveryCounts(succeeded=1, pending=2)
     assert (view.finished_target_count, view.done) == (1, False)
     for domain in ("edge-a1", "cluster-1"):
-        fact = served.body(domain, f"commands/{command.id}", COMMAND)
-        assert (len(fact.nodes), fact.target_count) == (1, 3)
+        record = served.body(domain, f"commands/{command.id}", COMMAND)
+        assert (len(record.nodes), record.target_count) == (1, 3)
     alone = await issue(served, targets=command_pb2.Targets(domain=ROOT))
     assert alone.target_count == 1
 

@@ -164,13 +164,13 @@ async def test_duplicate_requires_separate_sightings_during_one_uninterrupted_li
     zone: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 60.0)
-    seen, facts = DuplicateAgents(), zone.replica.state
-    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 0.0)
-    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 59.0)
-    assert seen.is_duplicate(facts, ZONE, "n1", "copy", 60.0)
+    seen, state_view = DuplicateAgents(), zone.replica.state
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "copy", 0.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "copy", 59.0)
+    assert seen.is_duplicate(state_view, ZONE, "n1", "copy", 60.0)
     # Its agent was linked anew meanwhile: it may have been here in between.
     await live_in_the_zone(zone, "again")
-    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 61.0)
-    assert not seen.is_duplicate(facts, ZONE, "n1", "other", 130.0)
-    assert not seen.is_duplicate(facts, ZONE, "n1", "other", 140.0)
-    assert seen.is_duplicate(facts, ZONE, "n1", "other", 190.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "copy", 61.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "other", 130.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "other", 140.0)
+    assert seen.is_duplicate(state_view, ZONE, "n1", "other", 190.0)

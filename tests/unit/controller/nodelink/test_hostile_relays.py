@@ -28,7 +28,7 @@ from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, issue, lasting, reached
-from tests.unit.controller.nodelink.real_agents import fact, give_way
+from tests.unit.controller.nodelink.real_agents import give_way, record
 from tests.unit.node.made_up import NODE, command, running_agent
 from tests.unit.node.scripted_controller import fence
 from tools.lab.waiting import until
@@ -100,7 +100,7 @@ def carrying(served: Controller, change: Callable[[Request], list[Request]]) -> 
 
 
 async def answers_its_controller(served: Controller) -> None:
-    await until(lambda: fact(served, ACTUAL_STATE) is not None)
+    await until(lambda: record(served, ACTUAL_STATE) is not None)
     await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
 
 
@@ -201,8 +201,8 @@ async def test_relay_cannot_get_a_node_quarantined_by_corrupting_its_backlog(
         thief(served, carrying(served, damaged)) as relay,
         node(served, tmp_path, relay, on_linked=linked.append),
     ):
-        await until(lambda: served.address in linked or fact(served, RECONNECT_INCIDENT))
-        assert fact(served, RECONNECT_INCIDENT) is None
+        await until(lambda: served.address in linked or record(served, RECONNECT_INCIDENT))
+        assert record(served, RECONNECT_INCIDENT) is None
         await answers_its_controller(served)
     assert linked[0] == relay
 
@@ -237,8 +237,8 @@ async def test_relay_cannot_tamper_with_part_of_the_proof(
         await answers_its_controller(served)
     async with thief(served, carrying(served, spoiled)) as relay, node(served, tmp_path, relay, **more):
         await until(lambda: len(linked) == 2)
-        assert fact(served, AGENT_KEY).encryption_key.public_key == key
-        assert fact(served, RECONNECT_INCIDENT) is None
+        assert record(served, AGENT_KEY).encryption_key.public_key == key
+        assert record(served, RECONNECT_INCIDENT) is None
 
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])

@@ -17,7 +17,7 @@ from tests.components import app_state
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, SUCCEEDED, deliveries, issue, reached, read
 from tests.unit.controller.nodelink.drift_steps import correct, declare_version
-from tests.unit.controller.nodelink.real_agents import fact, give_way
+from tests.unit.controller.nodelink.real_agents import give_way, record
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
 
@@ -30,19 +30,19 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
     directory = Directory(tmp_path / "controller", enrollment="open")
     async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
-        await until(lambda: fact(served, "actual_state") is not None)
-        assert fact(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
-        assert fact(served, "inventory").hostname == NODE
-        chunks = get_inventory_chunk_digests(fact(served, "inventory"))
+        await until(lambda: record(served, "actual_state") is not None)
+        assert record(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
+        assert record(served, "inventory").hostname == NODE
+        chunks = get_inventory_chunk_digests(record(served, "inventory"))
         assert chunks
         assert await served.host.node_links.link_manager.blobs.missing(chunks) == []
-        await until(lambda: (link := fact(served, "link_state")) and link.mode == LIVE)
+        await until(lambda: (link := record(served, "link_state")) and link.mode == LIVE)
 
         ping = await issue(served, NODE, semantics=AT_MOST_ONCE)
         assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
         config = await issue(served, NODE, action=apply)
         await reached(served, config.name, SUCCEEDED, NODE)
-        await until(lambda: app_state(fact(served, "actual_state")).configuration == document)
+        await until(lambda: app_state(record(served, "actual_state")).configuration == document)
         assert (await read(served, config.name)).done
         await until(lambda: served.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 
@@ -54,7 +54,7 @@ async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path
         directory.served("r2", standby=True) as second,
         running_agent(tmp_path / "agent", first.address, second.address),
     ):
-        await until(lambda: fact(first, "actual_state") is not None)
+        await until(lambda: record(first, "actual_state") is not None)
         before = await issue(first, NODE)
         done = await reached(first, before.name, SUCCEEDED, NODE)
         await give_way(first, second)
@@ -69,10 +69,10 @@ async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Pat
     directory = Directory(tmp_path / "controller", enrollment="open")
     async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
         links, kinds = served.host.node_links.links, []
-        await until(lambda: fact(served, "actual_state") is not None)
+        await until(lambda: record(served, "actual_state") is not None)
         await correct(served)
         await declare_version(served, "", log="info")
-        await until(lambda: app_state(fact(served, "actual_state")).config_hash)
+        await until(lambda: app_state(record(served, "actual_state")).config_hash)
         with patch.object(Dispatcher, "on_result") as lost_answer:
             ping = await issue(served, NODE)
             await until(lambda: lost_answer.called)

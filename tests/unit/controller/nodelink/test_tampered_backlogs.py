@@ -46,7 +46,7 @@ async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIter
         yield controller
 
 
-def fact(served: Controller, aspect: Aspect) -> Any:
+def record(served: Controller, aspect: Aspect) -> Any:
     return served.body(ROOT, "nodes/n1", aspect)
 
 
@@ -173,11 +173,11 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     await agent.say(replay_chunk=chunk)
     assert (await agent.hear("isolated")).isolated.reason == reason
 
-    assert fact(served, ACTUAL_STATE) is None
-    assert fact(served, INVENTORY) is None
-    assert fact(served, LIFECYCLE).phase == QUARANTINED
-    assert fact(served, LIFECYCLE).exit_condition
-    found = fact(served, RECONNECT_INCIDENT)
+    assert record(served, ACTUAL_STATE) is None
+    assert record(served, INVENTORY) is None
+    assert record(served, LIFECYCLE).phase == QUARANTINED
+    assert record(served, LIFECYCLE).exit_condition
+    found = record(served, RECONNECT_INCIDENT)
     assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED, reason)
     assert found.source.startswith("ipv4:127.0.0.1:")
     assert found.certificate == fingerprint(shown_by(agent))
@@ -204,8 +204,8 @@ async def test_valid_reports_before_a_violation_also_have_no_effect(served: Cont
         )
     )
     assert (await agent.hear("isolated")).isolated.reason == "CHAIN_BROKEN"
-    assert fact(served, ACTUAL_STATE) is None
-    seen = fact(served, RECONNECT_INCIDENT).backlog
+    assert record(served, ACTUAL_STATE) is None
+    seen = record(served, RECONNECT_INCIDENT).backlog
     assert (seen.reports_staged, seen.chunk, seen.chunk_first_report) == (2, 2, 3)
     assert seen.chain_computed == whole.chain_hash
 
@@ -249,14 +249,14 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(ser
 
     await served.submit(release)
     assert (await again.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED
-    assert fact(served, ACTUAL_STATE) is None
+    assert record(served, ACTUAL_STATE) is None
     await until(lambda: not len(served.host.node_links.links))
 
     true = await returning(served)
     await true.say(replay_chunk=true.chunk(1, *backlog()))
     assert await true.hear("lock_released")
-    assert app_state(fact(served, ACTUAL_STATE)).version == f"v{REPORTS}"
+    assert app_state(record(served, ACTUAL_STATE)).version == f"v{REPORTS}"
     resolved = await until(
-        lambda: fact(served, RECONNECT_INCIDENT).HasField("resolve_time") and fact(served, RECONNECT_INCIDENT)
+        lambda: record(served, RECONNECT_INCIDENT).HasField("resolve_time") and record(served, RECONNECT_INCIDENT)
     )
     assert resolved.backlog.chunk_digest

@@ -48,11 +48,11 @@ class Region:
 
     def state_authorities(self, *authorities: IssuingCa) -> None:
         """The statement of the controller above."""
-        fact = records_pb2.CertificateAuthority(
+        record = records_pb2.CertificateAuthority(
             domain=REGION, certificates=[to_der(a.certificate) for a in authorities]
         )
         self.root.submit(
-            lambda p: p.write(REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, fact, principal="user:test")
+            lambda p: p.write(REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, record, principal="user:test")
         )
         self._controller.receive_from(self.root)
 

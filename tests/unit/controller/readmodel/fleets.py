@@ -1,4 +1,4 @@
-"""Random fleets: the facts of nodes in a small tree of domains, and their views, composed one by one."""
+"""Random fleets: the records of nodes in a small tree of domains, and their views, composed one by one."""
 
 from __future__ import annotations
 

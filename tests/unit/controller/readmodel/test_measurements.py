@@ -57,9 +57,9 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
     [
         (ACTUAL_STATE, report(9, "7", report_time={"seconds": 5}), NodeChange.MEASUREMENTS, 0),
         (ACTUAL_STATE, report(report_time={"seconds": 2**62}), NodeChange.MEASUREMENTS, 0),
-        (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), NodeChange.FACTS, 0),
-        (ACTUAL_STATE, report(policy="other"), NodeChange.FACTS, 1),
-        (ACTUAL_STATE, OF_A_LATER_RELEASE, NodeChange.FACTS, 1),
+        (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), NodeChange.RECORDS, 0),
+        (ACTUAL_STATE, report(policy="other"), NodeChange.RECORDS, 1),
+        (ACTUAL_STATE, OF_A_LATER_RELEASE, NodeChange.RECORDS, 1),
     ],
     ids=["measurements", "an invalid time", "link", "another field", "an unknown field"],
 )

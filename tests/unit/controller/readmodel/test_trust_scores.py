@@ -138,8 +138,8 @@ def test_revocation_applies_until_the_node_has_a_new_certificate(scene: Scene, k
 
 def test_withdrawn_ca_lowers_the_score_of_its_nodes(scene: Scene) -> None:
     aspect = aspects.CERTIFICATE_AUTHORITY
-    fact = aspect.message(domain=ZONE, withdrawn=[{"certificate": to_der(scene.authority)}])
-    scene.region.submit(lambda p: p.write(ZONE, f"domains/{ZONE}", aspect, fact, principal="user:a"))
+    record = aspect.message(domain=ZONE, withdrawn=[{"certificate": to_der(scene.authority)}])
+    scene.region.submit(lambda p: p.write(ZONE, f"domains/{ZONE}", aspect, record, principal="user:a"))
     assert scene.trust() == (0, ["AUTHORITY_REVOKED"])
 
 

@@ -32,7 +32,7 @@ def binding(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
 
 
 async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = False) -> None:
-    """Writes a fact without any checks. A policy also gets its revision."""
+    """Writes a record without any checks. A policy also gets its revision."""
     if key.aspect != POLICY:
         await at.write(key, body, unconfirmed=unconfirmed)
         return

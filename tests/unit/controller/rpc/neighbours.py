@@ -41,7 +41,7 @@ async def create_node(place: Controller, domain: str, node: str) -> None:
 
 
 async def record(place: Controller, key: Key, body: Any) -> None:
-    """Commits a fact that no method writes, such as a report."""
+    """Commits a record that no method writes, such as a report."""
     await place.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
 
 

@@ -23,7 +23,7 @@ from tools.lab.waiting import DEADLINE_S, until
 CURRENT = (("souverix-read", "current"),)
 
 #: Fields of a node that rest on no policy.
-FACTS = FieldMask(paths=["id", "connectivity", "actual_state"])
+RECORDS = FieldMask(paths=["id", "connectivity", "actual_state"])
 
 
 @pytest.fixture
@@ -169,8 +169,8 @@ async def test_local_records_stay_current_in_a_partition_but_inherited_policies_
     await three["region"].stop()
     await until(lambda: zone.links.parent is None, "the end of the link")
     assert (await policy(zone)).policy.id == "p1"
-    rests_on_policies: list[dict[str, Any]] = [{}, {"read_mask": FACTS, "order_by": "score desc"}]
-    assert len((await read(zone, "zone", read_mask=FACTS)).nodes) == 1
+    rests_on_policies: list[dict[str, Any]] = [{}, {"read_mask": RECORDS, "order_by": "score desc"}]
+    assert len((await read(zone, "zone", read_mask=RECORDS)).nodes) == 1
     for fields in rests_on_policies:
         code, info, message = await refusal(read(zone, "zone", **fields))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "POLICIES_NOT_CURRENT")

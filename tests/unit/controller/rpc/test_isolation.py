@@ -279,7 +279,7 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Pat
         await top.stub.CreateRelationship(graph_pb2.CreateRelationshipRequest(spec=spec), **ADMIN)
         last = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec={"version": "v"})
         await top.stub.CreatePolicy(last, **ADMIN)
-        await until(lambda: zone.knows("global", "p"), "the facts of global")
+        await until(lambda: zone.knows("global", "p"), "the records of global")
         await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
 
         graph = graph_pb2.GetGraphRequest(depth=4)

@@ -19,8 +19,8 @@ TARGET = DeliveryTarget("global", "c1", "n1")
 
 
 def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) -> None:
-    fact = records_pb2.CommandRecord(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
-    at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, fact, principal="user:a"))
+    record = records_pb2.CommandRecord(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
+    at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, record, principal="user:a"))
     done = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{state}")
     at.submit(lambda p: p.write(domain, "commands/c1/n1", DELIVERY, done, principal="c:x"))
 

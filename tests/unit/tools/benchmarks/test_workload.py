@@ -11,16 +11,16 @@ from federation.events.codec import ASPECTS
 from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 from tools.benchmarks import zone_log
-from tools.benchmarks.workload import MIX, facts, values
+from tools.benchmarks.workload import MIX, records, values
 
 
 def test_same_seed_produces_the_same_records() -> None:
-    assert list(facts(50, seed=3)) == list(facts(50, seed=3))
-    assert list(facts(50, seed=3)) != list(facts(50, seed=4))
+    assert list(records(50, seed=3)) == list(records(50, seed=3))
+    assert list(records(50, seed=3)) != list(records(50, seed=4))
 
 
 def test_record_mix_matches_the_declared_proportions() -> None:
-    found = Counter(fact.aspect for fact in facts(100))
+    found = Counter(record.aspect for record in records(100))
     assert found == {aspect: 10 * count for aspect, count in Counter(MIX).items()}
     assert found.keys() <= ASPECTS.keys()
 
@@ -54,5 +54,5 @@ def commits_of(zone: MemoryController, count: int) -> list[event_pb2.Commit]:
     writer = zone_log.ZoneLogWriter(zone.state, head, zone.identity, zone.signer)
     return [
         event_pb2.Commit.FromString(stored[len(EMPTY_HASH) : -CHECKSUM_BYTES])
-        for _, stored in writer.commits(facts(count))
+        for _, stored in writer.commits(records(count))
     ]

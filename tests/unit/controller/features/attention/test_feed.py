@@ -107,7 +107,7 @@ def kinds_of(feed: AttentionFeed) -> dict[str, set[AttentionKind]]:
 
 
 async def troubled(root: Controller) -> None:
-    """Nodes in every kind of trouble that facts tell of."""
+    """Nodes in every kind of trouble that records tell of."""
     await create(root, "away", "alone", "hot", "old", "waived", "flaps", "fine", "back", "fast", "forged", "stuck")
     await write(root, "nodes/away", LINK_STATE, link(5))
     await write(root, "nodes/alone", LINK_STATE, link(4))

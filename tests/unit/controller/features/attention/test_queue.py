@@ -156,7 +156,7 @@ steps = st.lists(
 def test_items_depend_only_on_the_latest_conditions_from_each_source(
     history: list[tuple[int, AttentionKind | None, int, Severity]], chance: random.Random
 ) -> None:
-    """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no fact dates."""
+    """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no record dates."""
     last: dict[str, list[Condition]] = {}
     told: dict[str, list[Condition]] = {}
     live = AttentionQueue(lambda subject: told.get(subject, []), 3)

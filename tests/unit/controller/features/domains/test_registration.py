@@ -66,9 +66,9 @@ async def register(at: Controller, domain: str = "zone", ca: IssuingCa | None = 
 
 async def replace_ca(at: Controller, domain: str, old: IssuingCa, new: IssuingCa) -> None:
     """Writes the result of a finished CA rotation."""
-    fact = CertificateAuthority(domain=domain, certificates=[to_der(new.certificate)])
-    fact.withdrawn.add(certificate=to_der(old.certificate))
-    await at.write(trust_key(domain), fact)
+    record = CertificateAuthority(domain=domain, certificates=[to_der(new.certificate)])
+    record.withdrawn.add(certificate=to_der(old.certificate))
+    await at.write(trust_key(domain), record)
 
 
 async def test_concurrent_retries_register_and_audit_once(root: Controller, pki: CertificateTree) -> None:

@@ -260,7 +260,7 @@ async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(tree: T
             phase=phase,
         )
         await region.write(move_key("zone", made_up), made_up)
-    await until(lambda: len(get_known_moves(root.state)) == 2, "the facts at the root")
+    await until(lambda: len(get_known_moves(root.state)) == 2, "the records at the root")
     await call(root, "CreateDomain", domain_id="wanted", spec={"parent": "global"})
     await call(root, "StartMove", **MOVE)
     assert (await move_when(root, "COPIED")).controller == root.name

@@ -230,9 +230,9 @@ async def test_drift_events_match_the_twin_at_every_point_in_time(
         subject, expected = f"nodes/{node}", "UNKNOWN"
         for time_ms in sorted(times):
             expected = next((e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected)
-            facts = await history.read_past_nodes(root.replica, [subject], time_ms)
+            records = await history.read_past_nodes(root.replica, [subject], time_ms)
             try:
-                then = build_full_node(facts, subject, Freshness(facts.state, "global", time_ms))
+                then = build_full_node(records, subject, Freshness(records.state, "global", time_ms))
             except NotFound:
                 assert expected == "UNKNOWN"
                 continue

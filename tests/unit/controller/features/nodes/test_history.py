@@ -197,7 +197,7 @@ async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch:
 
 @seeds(1, thorough=3)
 async def test_historical_view_matches_the_state_replayed_to_that_commit(root: Controller, seed: int) -> None:
-    """On a random history, facts read back to a commit are those of the state folded up to it."""
+    """On a random history, records read back to a commit are those of the state folded up to it."""
     made = RandomFleet(seed, nodes=5)
     replica = root.replica
     replica.state = made.controller.replayed()
@@ -217,9 +217,9 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
 
     for now_ms, nodes in remembered:
         for subject, wanted in nodes.items():
-            facts = await node_past.read_past_nodes(replica, [subject], now_ms)
+            records = await node_past.read_past_nodes(replica, [subject], now_ms)
             freshness = Freshness(replica.state, "global", now_ms)
-            found = build_full_node(facts, subject, freshness)
+            found = build_full_node(records, subject, freshness)
             assert found == wanted, (now_ms, subject)
 
 
@@ -244,11 +244,11 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
 
     subjects = [s for s in replica.state.domains_of_subject if s.startswith("nodes/")]
     for now_ms, wanted in remembered:
-        facts = await node_past.read_past_nodes(replica, subjects, now_ms, prefetch=True)
-        freshness = Freshness(replica.state, "global", now_ms, historical_state=facts)
+        records = await node_past.read_past_nodes(replica, subjects, now_ms, prefetch=True)
+        freshness = Freshness(replica.state, "global", now_ms, historical_state=records)
         for subject in subjects:
             with contextlib.suppress(NotFound):
-                assert build_full_node(facts, subject, freshness) == wanted.pop(subject)
+                assert build_full_node(records, subject, freshness) == wanted.pop(subject)
         assert not wanted
 
 

@@ -48,7 +48,7 @@ async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
         state = top.replica.state
         again = {s: h.received for s, h in state.streams.items() if s.lane is Lane.CONTROL}
         [written] = [s for s in again if s.domain == "global"]
-        # A new policy is four facts: existence, spec, revision and history.
+        # A new policy is four records: existence, spec, revision and history.
         assert again == {**control, written: control[written] + 4}
         assert not records(top, "superseded.write")
 

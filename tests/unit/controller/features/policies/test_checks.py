@@ -390,9 +390,9 @@ async def test_write_reads_one_node_per_group_of_equivalent_nodes(
     await zone.here.replica.nodes.catch_up()
     read: set[str] = set()
 
-    def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
+    def noting(state_view: Any, domain: str, subject: str, along: Any) -> Any:
         read.add(subject)
-        return select_node_policies(facts, domain, subject, along)
+        return select_node_policies(state_view, domain, subject, along)
 
     monkeypatch.setattr(policy_checks, "select_node_policies", noting)
     with pytest.raises(AccessDenied, match=READING):

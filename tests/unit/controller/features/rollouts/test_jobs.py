@@ -166,8 +166,8 @@ async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connect
     await submit(controller, partial(visit, node="n1"))
     await start_job(controller, node_timeout={"seconds": 1})
     ((command, _),) = await until(lambda: deliveries(controller))
-    fact = controller.body(ROOT, f"commands/{command}", COMMAND)
-    assert fact.expire_time.seconds - fact.issue_time.seconds > 6 * 3600
+    record = controller.body(ROOT, f"commands/{command}", COMMAND)
+    assert record.expire_time.seconds - record.issue_time.seconds > 6 * 3600
     await controller.clock.advance(seconds=30)
     assert step_state(controller, "n1") is StepPhase.UPDATING
     done = command_pb2.Delivery(command_id=command, node="n1", state="DELIVERY_STATE_SUCCEEDED")

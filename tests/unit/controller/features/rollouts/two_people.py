@@ -80,7 +80,7 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
 
 
 async def write(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
-    """Writes a fact past all rules, as it comes from another controller."""
+    """Writes a record past all rules, as it comes from another controller."""
 
     def draft(proposal: Proposal) -> None:
         if key.aspect == POLICY:

@@ -29,7 +29,7 @@ def a_root() -> IssuingCa:
 
 
 class RootDomain:
-    """The fact of the root's domain, and the keys of all its roots."""
+    """The record of the root's domain, and the keys of all its roots."""
 
     def __init__(self) -> None:
         self.roots = [a_root()]
@@ -41,20 +41,20 @@ class RootDomain:
         present = trust.roots or (self.roots[0].certificate,)
         signer = next(each for each in self.roots[::-1] if each.certificate in present)
         if isinstance(action, RotationStep):
-            fact = phases.apply_step(trust, action, 2)
+            record = phases.apply_step(trust, action, 2)
         elif action == "sign":
-            fact = phases.add_signed_ca(trust, authority_below(signer, "global", NOW).certificate)
+            record = phases.add_signed_ca(trust, authority_below(signer, "global", NOW).certificate)
         elif action.endswith("authority"):
-            fact = phases.start_ca_rotation(trust, "id", 2, stolen_ms)
+            record = phases.start_ca_rotation(trust, "id", 2, stolen_ms)
         else:
             root, like = a_root(), trust.certificates[0]
             new = NewRoot(
                 rotation=sign_rotation(signer, root.certificate),
                 ca_certificate=to_der(root.issue_successor(like.public_key(), like, NOW)),
             )
-            fact = phases.start_root_rotation(trust, "id", 2, stolen_ms, present, new)
+            record = phases.start_root_rotation(trust, "id", 2, stolen_ms, present, new)
             self.roots.append(root)
-        self.trust = DomainTrust.parse(fact)
+        self.trust = DomainTrust.parse(record)
 
 
 @given(st.lists(st.sampled_from(ACTIONS), max_size=14))
@@ -76,7 +76,7 @@ def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(actions: list[Rotatio
             assert not any(map(trust.is_withdrawn, (*trust.certificates, *trust.roots)))
         if not has_lost_a_root:
             first = [domain.roots[0].certificate]
-            assert set(trust.roots) <= find_reachable_roots(first, trust.fact.rotations)
+            assert set(trust.roots) <= find_reachable_roots(first, trust.record.rotations)
 
 
 def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_rotation() -> None:
@@ -87,7 +87,7 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_rotation() -
     old, new = (each.certificate for each in domain.roots)
     trust = domain.trust
     assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
-    assert (trust.certificates, trust.roots, list(trust.fact.rotations)) == (before, (old,), [])
+    assert (trust.certificates, trust.roots, list(trust.record.rotations)) == (before, (old,), [])
     assert list(trust.withdrawn) == [compute_certificate_key_hash(new)]
 
 
@@ -95,5 +95,5 @@ def test_compromised_root_signs_no_rotation() -> None:
     domain = RootDomain()
     for action in ("root", RotationStep.SWITCH, RotationStep.FINISH, "stolen root"):
         domain.do(action)
-    assert not domain.trust.fact.rotations
+    assert not domain.trust.record.rotations
     assert domain.trust.is_withdrawn(domain.roots[1].certificate)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, build_command_facts, derive_command_id
+from controller.fleet.commands.issuing import MAX_COMMAND_BYTES, build_command_records, derive_command_id
 from controller.fleet.commands.targets import MAX_TARGETS, delivered_domains, delivering_controller, resolve_targets
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
@@ -109,11 +109,11 @@ def test_command_id_is_determined_by_request_and_principal() -> None:
 
 
 def test_each_domain_gets_its_own_targets_and_the_total_count() -> None:
-    facts = build_command_facts(asking(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
-    assert [list(f.nodes) for f in facts.values()] == [["n1", "n2"], ["n3"]]
-    assert {f.target_count for f in facts.values()} == {3}
-    assert facts["a"].semantics == command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
-    assert facts["a"].expire_time.seconds - facts["a"].issue_time.seconds == 300
+    records = build_command_records(asking(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
+    assert [list(f.nodes) for f in records.values()] == [["n1", "n2"], ["n3"]]
+    assert {f.target_count for f in records.values()} == {3}
+    assert records["a"].semantics == command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
+    assert records["a"].expire_time.seconds - records["a"].issue_time.seconds == 300
 
 
 def test_command_too_large_for_a_commit_is_rejected() -> None:
@@ -124,7 +124,7 @@ def test_command_too_large_for_a_commit_is_rejected() -> None:
     )
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
     with pytest.raises(InvalidWrite, match="split the targets"):
-        build_command_facts(asking(action=action), "c1", many, "me", START_MS)
+        build_command_records(asking(action=action), "c1", many, "me", START_MS)
     long_ids = tuple(f"n{i:062d}" for i in range(5_000))
     with pytest.raises(InvalidWrite, match="split the targets"):
-        build_command_facts(asking(), "c1", {"a": long_ids}, "me", START_MS)
+        build_command_records(asking(), "c1", {"a": long_ids}, "me", START_MS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.commands.delivery import Delivery, DeliveryState, DeliveryTarget
-from controller.fleet.commands.issuing import build_command_facts
+from controller.fleet.commands.issuing import build_command_records
 from controller.fleet.commands.messages import build_command_view, delivery_to_message, get_delivery_key
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import records_pb2
@@ -24,9 +24,9 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
     """Writes a ping as command c1, its targets given by domain ("_" stands for "-")."""
     request = command_pb2.IssueCommandRequest(action=command_pb2.Action(ping=command_pb2.Ping()))
     targets = {domain.replace("_", "-"): nodes for domain, nodes in placed.items()}
-    for domain, fact in build_command_facts(request, "c1", targets, "me", START_MS).items():
+    for domain, record in build_command_records(request, "c1", targets, "me", START_MS).items():
         controller.submit(
-            lambda p, d=domain, f=fact: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
+            lambda p, d=domain, f=record: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
         )
 
 

@@ -29,34 +29,34 @@ HEALTHS: list[Any] = [None, *node_pb2.RuntimeHealth.values(), 99]
 BY_HEALTH: dict[str, Any] = {"decided_by": "controller:c", "previous_phase": LifecycleStage.ACTIVE.phase}
 
 
-def at_once(facts: LifecycleEvidence, **automation: Any) -> list[LifecycleTrigger]:
-    return [asked.transition for asked in immediate_transitions(facts, Automation(**automation))]
+def at_once(evidence: LifecycleEvidence, **automation: Any) -> list[LifecycleTrigger]:
+    return [asked.transition for asked in immediate_transitions(evidence, Automation(**automation))]
 
 
-def lean(facts: LifecycleEvidence, **automation: Any) -> LifecycleTrigger | None:
-    towards = find_pending_transition(facts, Automation(**automation))
+def lean(evidence: LifecycleEvidence, **automation: Any) -> LifecycleTrigger | None:
+    towards = find_pending_transition(evidence, Automation(**automation))
     return towards.transition if towards is not None else None
 
 
 def test_transition_for_every_stage_and_evidence() -> None:
     for case in itertools.product(LifecycleStage, [None, *Mode], HEALTHS):
         stage, mode, health = case
-        facts = known(stage, mode, health, **BY_HEALTH)
+        evidence = known(stage, mode, health, **BY_HEALTH)
         serves = mode in CURRENT_REPORT_MODES and health in (OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
         expected = []
         if stage is LifecycleStage.PROVISIONING and mode in ADMITTED_MODES:
             expected = [T.ENROLL, T.ACTIVATE] if serves else [T.ENROLL]
         elif stage is LifecycleStage.ENROLLED and serves:
             expected = [T.ACTIVATE]
-        assert at_once(facts) == expected, case
+        assert at_once(evidence) == expected, case
         towards = None
         if stage is LifecycleStage.ACTIVE and mode in CURRENT_REPORT_MODES and health in (DEGRADED, FAILED):
             towards = T.DEGRADE
         elif stage is LifecycleStage.DEGRADED and mode in CURRENT_REPORT_MODES and health == OK:
             towards = T.RECOVER
-        assert lean(facts) == towards, case
-        if is_stable(facts.recorded, facts.report):
-            assert not any((expected, towards, will_report_become_current(facts))), case
+        assert lean(evidence) == towards, case
+        if is_stable(evidence.recorded, evidence.report):
+            assert not any((expected, towards, will_report_become_current(evidence))), case
 
 
 def test_every_automatic_transition_is_in_the_state_machine() -> None:
@@ -102,8 +102,8 @@ def test_health_reverses_only_transitions_caused_by_health(decided: dict[str, An
 
 
 def test_transitions_reserved_for_operators_are_not_automatic() -> None:
-    facts = known(LifecycleStage.PROVISIONING)
-    assert at_once(facts, enrollment=BY_OPERATOR) == []
-    assert at_once(facts, activation=BY_OPERATOR) == [T.ENROLL]
+    evidence = known(LifecycleStage.PROVISIONING)
+    assert at_once(evidence, enrollment=BY_OPERATOR) == []
+    assert at_once(evidence, activation=BY_OPERATOR) == [T.ENROLL]
     assert at_once(known(LifecycleStage.ENROLLED), enrollment=BY_OPERATOR) == [T.ACTIVATE]
     assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED), health=BY_OPERATOR) is None

@@ -188,8 +188,8 @@ Record = frozenset[str] | tuple[str, int]
 def draft_record(record: Record, is_concurrent: bool, proposal: Proposal) -> None:
     context = () if is_concurrent else None
     if isinstance(record, frozenset):
-        fact = records_pb2.CommandRecord(command_id="a", nodes=sorted(record))
-        proposal.write(ROOT, "commands/a", COMMAND, fact, principal="a", context=context)
+        command_record = records_pb2.CommandRecord(command_id="a", nodes=sorted(record))
+        proposal.write(ROOT, "commands/a", COMMAND, command_record, principal="a", context=context)
     else:
         node, state = record
         delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(state))
@@ -209,8 +209,8 @@ async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, boo
                 await replica.store.close()
                 replica = Opened(path, log)
                 assert await replica.open() == log.controller.state.next_offset
-            facts = table.peek(ROOT, "commands/a").get(COMMAND, ())
-            targets = {node for fact in facts for node in fact.body().nodes}
+            command_records = table.peek(ROOT, "commands/a").get(COMMAND, ())
+            targets = {node for command_record in command_records for node in command_record.body().nodes}
             finished = {
                 node
                 for node in "xy"
@@ -244,8 +244,8 @@ def draft_changes(changes: list[Change], proposal: Proposal) -> None:
     for domain, command_id, record, is_concurrent in changes:
         subject, context = f"commands/{command_id}", () if is_concurrent else None
         if isinstance(record, frozenset):
-            fact = records_pb2.CommandRecord(nodes=sorted(record), target_count=len(DOMAINS))
-            proposal.write(domain, subject, COMMAND, fact, principal="a", context=context)
+            command_record = records_pb2.CommandRecord(nodes=sorted(record), target_count=len(DOMAINS))
+            proposal.write(domain, subject, COMMAND, command_record, principal="a", context=context)
         else:
             delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(record[1]))
             subject += f"/{record[0]}"
