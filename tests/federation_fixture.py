@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
-from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_KEY_ROTATION, STREAM_SEALED
+from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_KEY_ROTATION, STREAM_REVOKED
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
@@ -227,7 +227,9 @@ class MemoryController:
         while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id, may_lack_events=False):
             self.submit(partial(write_key_retirement, old_key_id=key_id))
 
-    def expel(self, controller: str, positions: Mapping[StreamId, Position] | None = None) -> records_pb2.StreamSealed:
+    def expel(
+        self, controller: str, positions: Mapping[StreamId, Position] | None = None
+    ) -> records_pb2.StreamRevocation:
         """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
         state = self.state
         domain = require_downstream_domain(state, self.identity.domain, controller)
@@ -236,11 +238,11 @@ class MemoryController:
                 stream: last_valid_position(state.streams[stream])
                 for stream in streams_in_subtree(state, controller, domain)
             }
-        sealed = build_revocation(state, controller, domain, positions, "compromised")
+        revocation = build_revocation(state, controller, domain, positions, "compromised")
         self.submit(
-            lambda p: p.write(domain, f"controllers/{controller}", STREAM_SEALED, sealed, principal="user:test")
+            lambda p: p.write(domain, f"controllers/{controller}", STREAM_REVOKED, revocation, principal="user:test")
         )
-        return sealed
+        return revocation
 
     def grant_key(self, controller: str, public_key: bytes) -> None:
         """Grants a new key to a controller below."""

@@ -149,7 +149,7 @@ def contents(state: FederationState) -> dict[str, object]:
                 held.quarantine_reason,
                 held.keys,
                 held.skipped,
-                [(run.seal.sequence, list(run.writes)) for run in held.waiting],
+                [(run.signature.sequence, list(run.writes)) for run in held.waiting],
                 [*map(held.index.read_page, range(held.index.closed_page_count)), held.index.copy_tail()],
                 held.index.copy_bounds(0, held.index.closed_page_count),
             )

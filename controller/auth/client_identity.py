@@ -31,7 +31,7 @@ from controller.fleet.revocation.targets import CertificateRef, iter_certificate
 from controller.fleet.state_view import StateView
 from controller.fleet.trust import WithdrawnCa, has_rotated, read_domain_trust, read_root_trust, resolve_issuer_chain
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, STREAM_SEALED, TPM_BINDING
+from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, STREAM_REVOKED, TPM_BINDING
 from federation.state.applied import AppliedCommit
 from federation.state.lockout import lockout_message
 from federation.state.retirement import retirement_message
@@ -494,7 +494,7 @@ class CertificateAuthenticator:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
         if domains := {key.domain for key in applied_commit.select_keys(CERTIFICATE_AUTHORITY)}:
             self._recheck_subtrees(domains)
-        if applied_commit.select_keys(REVOCATION, RETIREMENT, STREAM_SEALED):
+        if applied_commit.select_keys(REVOCATION, RETIREMENT, STREAM_REVOKED):
             self._recheck_calls()
         elif nodes := {key.subject.partition("/")[2] for key in applied_commit.select_keys(TPM_BINDING)}:
             self._calls.recheck(only=lambda client: client.identity.name in nodes)

@@ -39,7 +39,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.state_view import StateView, get_authority_table
 from federation.errors import InRecoveryMode, InvalidWrite
-from federation.events.aspects import CATCH_UP_TARGET, STREAM_SEALED
+from federation.events.aspects import CATCH_UP_TARGET, STREAM_REVOKED
 from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import context_after
 from federation.rules.authority import AuthorityTable
@@ -50,7 +50,7 @@ from federation.writes import deferred_revocations
 from federation.writes.domains import WriteEvent
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut
-from souverix.internal.v1.records_pb2 import CatchUpTarget, LogRolledBack, StreamSealed
+from souverix.internal.v1.records_pb2 import CatchUpTarget, LogRolledBack, StreamRevocation
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
 
@@ -208,19 +208,19 @@ def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None
     write(*log_rollback.rollback_record_key(identity.domain, identity.controller), record)
     for revocation in deferred_revocations.list_own_deferred(proposal.state):
         subject, cut = f"controllers/{revocation.controller}", build_cut(proposal.state, revocation)
-        write(revocation.domain, subject, STREAM_SEALED, cut)
+        write(revocation.domain, subject, STREAM_REVOKED, cut)
 
 
-def _iter_due_cuts(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:
+def _iter_due_cuts(state: FederationState, identity: Identity) -> Iterator[StreamRevocation]:
     return deferred_revocations.iter_due_cuts(state, is_recovering=is_recovering(state, identity))
 
 
-def _iter_due_revocation_targets(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:
+def _iter_due_revocation_targets(state: FederationState, identity: Identity) -> Iterator[StreamRevocation]:
     if not is_recovering(state, identity):
         yield from deferred_revocations.iter_due_targets(state, identity)
 
 
-def _write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
+def _write_cut(proposal: Proposal, revocation: StreamRevocation) -> None:
     deferred_revocations.write_cut(proposal, revocation)
     entry = audit_pb2.AuditRecord(
         principal=f"controller:{proposal.identity.controller}",

@@ -9,7 +9,7 @@ from cryptography import x509
 
 from controller.fleet.recovery import is_recovering
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
-from federation.events.aspects import KEY_GRANT, STREAM_SEALED
+from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import compute_key_id
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
@@ -48,7 +48,7 @@ def write_replacement(
     )
     grant = build_key_grant(state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
-    write(domain, f"controllers/{controller}", STREAM_SEALED, revocation)
+    write(domain, f"controllers/{controller}", STREAM_REVOKED, revocation)
     write(domain, f"controllers/{controller}", KEY_GRANT, grant)
     if ca is not None:
         trust = read_domain_trust(proposal, domain) or DomainTrust.parse(CertificateAuthority(domain=domain))

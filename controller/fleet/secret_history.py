@@ -28,7 +28,7 @@ from federation.events.aspects import (
     SECRET_KEY,
     SECRETS_ADDED,
     SITE_CLEARANCE,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
@@ -54,7 +54,7 @@ SCANNED_ASPECTS: tuple[Aspect, ...] = (
     SECRET_KEY,
     SECRETS_ADDED,
     SITE_CLEARANCE,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 
 #: A secret's field, ID and key name.

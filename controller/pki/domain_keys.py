@@ -114,9 +114,9 @@ class DomainKeys:
                     yield X25519PrivateKey.from_private_bytes(raw)
 
 
-def seed_entry_name(controller: str, sealed_incarnation: str = "") -> str:
-    """Returns the key store entry name for a controller's seed. `sealed_incarnation` is empty if never revoked."""
-    return f"{_SEED_PREFIX}{controller}/{sealed_incarnation or 0}"
+def seed_entry_name(controller: str, revoked_incarnation: str = "") -> str:
+    """Returns the key store entry name for a controller's seed. `revoked_incarnation` is empty if never revoked."""
+    return f"{_SEED_PREFIX}{controller}/{revoked_incarnation or 0}"
 
 
 def is_seed_entry(name: str) -> bool:

@@ -14,13 +14,13 @@ _FORMAT = b"\x02"
 _PURPOSE = "shared-keys"
 
 
-def seal(shared: SharedKeys) -> bytes:
+def wrap_keys(shared: SharedKeys) -> bytes:
     """Encrypts the shared keys into an envelope. Raises `KeyUnreadable` if they are too large."""
     return _FORMAT + StorageCipher(shared.storage_key, _PURPOSE).encrypt(shared.encode())
 
 
-def unseal(envelope: bytes, storage_key: bytes) -> SharedKeys:
-    """Decrypts an envelope. Raises `KeyUnreadable` if it is damaged, or was sealed with another storage key."""
+def unwrap_keys(envelope: bytes, storage_key: bytes) -> SharedKeys:
+    """Decrypts an envelope. Raises `KeyUnreadable` if it is damaged, or was wrapped with another storage key."""
     if not envelope.startswith(_FORMAT):
         raise KeyUnreadable("the shared keys use a format that this version does not support")
     plaintext = StorageCipher(storage_key, _PURPOSE).decrypt(envelope.removeprefix(_FORMAT))

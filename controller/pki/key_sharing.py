@@ -24,7 +24,7 @@ from typing import Protocol
 from controller.config.sections import ControllerSection
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Leadership, Log
-from controller.pki.key_envelope import seal, unseal
+from controller.pki.key_envelope import unwrap_keys, wrap_keys
 from controller.pki.key_store import CA_ENTRY, NEXT_SIGNING_KEY, SharedKeys, ca_to_pem
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
@@ -183,14 +183,14 @@ class KeySharing:
         local_keys = self.store.shared
         self._record, self._record_version = b"", 0
         if record:
-            record_keys = unseal(record, self._signer.storage_key)
+            record_keys = unwrap_keys(record, self._signer.storage_key)
             self._record_version = record_keys.version
             if record_keys.version > local_keys.version:
                 await self._store_locally(record_keys)
             self._record = record
 
     async def _write_record(self, journal: LeaderJournal, shared_keys: SharedKeys) -> None:
-        record = seal(shared_keys)
+        record = wrap_keys(shared_keys)
         self._record, self._record_version = b"", 0  # A failed write has an unknown outcome.
         await self._log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
         self._record, self._record_version = record, shared_keys.version

@@ -56,7 +56,7 @@ from federation.events.aspects import (
     LOCAL_REPORT,
     NODE_ASSIGNMENT,
     RETIREMENT,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     SUPPLY_POLICY,
     TIMESTAMP_CAP,
 )
@@ -618,7 +618,7 @@ class LiveColumns:
             if subject.startswith(_POLICY_COLLECTIONS) or key.aspect in _POLICY_INPUTS:
                 self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
-            elif key.aspect in (TIMESTAMP_CAP, AUTHORITY, STREAM_SEALED):
+            elif key.aspect in (TIMESTAMP_CAP, AUTHORITY, STREAM_REVOKED):
                 self.domain_inputs.invalidate()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:

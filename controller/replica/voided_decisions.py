@@ -28,7 +28,7 @@ from federation.events.aspects import (
     RETIREMENT,
     REVOCATION,
     ROLE_BINDING,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Aspect, Key, StreamId
@@ -45,7 +45,7 @@ MAX_NAME_LENGTH = 200
 _DESCRIPTIONS: dict[tuple[str, str], tuple[Aspect, str]] = {
     (collection, aspect): (aspect, description)
     for collection, aspect, description in (
-        ("controllers", STREAM_SEALED, "controller revocation"),
+        ("controllers", STREAM_REVOKED, "controller revocation"),
         ("domains", RETIREMENT, "retirement"),
         ("domains", CERTIFICATE_AUTHORITY, "CA change"),
         ("revocations", REVOCATION, "certificate revocation"),
@@ -160,7 +160,7 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
 
 def _build_command(aspect: Aspect, domain: str, name: str) -> str:
     """Returns the arguments that repeat a decision, or else show the current value. `name` is untrusted."""
-    if aspect == STREAM_SEALED:
+    if aspect == STREAM_REVOKED:
         return f"federation revoke-controller {shlex.quote(name.lstrip('-'))} --reason repeated"
     if aspect == RETIREMENT:
         return f"federation confirm-membership --exclude {domain} --reason repeated"

@@ -30,7 +30,7 @@ from controller.sync.pending_grants import (
     describe_rejected_grant,
 )
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
-from federation.events.aspects import STREAM_SEALED
+from federation.events.aspects import STREAM_REVOKED
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
@@ -265,7 +265,7 @@ class ParentDialer:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
             # A bundle can deliver the revocation of the very host that this session is connected to.
             elif tls is not None and any(
-                key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_SEALED)
+                key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_REVOKED)
             ):
                 message = "an upstream controller was revoked; reconnecting to verify the parent again"
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)

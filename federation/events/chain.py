@@ -1,15 +1,15 @@
-"""Hash chains and seals, which make event streams tamper-evident.
+"""Hash chains and signatures, which make event streams tamper-evident.
 
-A seal is a signed checkpoint of a stream's hash chain.
+A batch signature is a signed checkpoint of a stream's hash chain.
 
     h_0 = SHA-256(tag, length-prefixed domain, controller, incarnation, lane)
     h_n = SHA-256(h_{n-1}, SHA-256(event bytes))
-    seal = signature over (tag, h_0, n, h_n)
+    signature = signature over (tag, h_0, n, h_n)
 
-Because h_0 identifies the stream, neither events nor seals can be replayed in another stream.
+Because h_0 identifies the stream, neither events nor signatures can be replayed in another stream.
 
 A pruned event leaves its digest, so the rest of its run stays verifiable. A run without any remaining event is
-*collapsed*: it keeps only its length and seal, so the hashes inside it are unknown.
+*collapsed*: it keeps only its length and signature, so the hashes inside it are unknown.
 
 To detect forks there, a chain hash in a prunable lane is followed by the *writer epoch*. Each leader picks a random
 nonce, and starts a new epoch with its first write to a stream. A leader never reuses a sequence number, so two logs
@@ -29,7 +29,7 @@ from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2
 
 CHAIN_TAG = b"souverix.chain.v1\0"
-SEAL_TAG = b"souverix.seal.v1\0"
+SIGNATURE_TAG = b"souverix.seal.v1\0"
 GENESIS_TAG = b"souverix.genesis.v1\0"
 
 DIGEST_BYTES = 32
@@ -57,7 +57,7 @@ class Signer(Protocol):
 
     @property
     def key_id(self) -> str:
-        """The key ID that appears in seals."""
+        """The key ID that appears in signatures."""
 
     def sign(self, message: bytes) -> bytes:
         """Signs a message."""
@@ -70,7 +70,7 @@ class Verifier(Protocol):
         """Returns whether the signature is valid. An invalid signature does not raise an exception."""
 
 
-#: Number of cached h_0 values. Every seal needs its stream's h_0, and most seals belong to a few streams.
+#: Number of cached h_0 values. Every signature needs its stream's h_0, and most signatures belong to a few streams.
 CHAIN_START_CACHE_SIZE = 16_384
 
 
@@ -97,7 +97,7 @@ def is_pruned(event: bytes) -> bool:
 
 def is_collapsed(run: event_pb2.Run) -> bool:
     """Returns whether pruning has removed all events of the run, and their digests."""
-    return not any(run.events) and bool(get_epoch(run.seal.chain_hash))
+    return not any(run.events) and bool(get_epoch(run.signature.chain_hash))
 
 
 def get_epoch(chain_hash: bytes) -> bytes:
@@ -112,8 +112,8 @@ def _enter_epoch(chain_hash: bytes, nonce: bytes) -> bytes:
     return chain_hash[:DIGEST_BYTES] + (nonce + hashlib.sha256(chain_hash).digest())[:EPOCH_BYTES]
 
 
-def _enter_epoch_of(chain_hash: bytes, run_seal: event_pb2.Seal) -> bytes:
-    return _enter_epoch(chain_hash, get_epoch(run_seal.chain_hash)[:EPOCH_NONCE_BYTES])
+def _enter_epoch_of(chain_hash: bytes, run_signature: event_pb2.BatchSignature) -> bytes:
+    return _enter_epoch(chain_hash, get_epoch(run_signature.chain_hash)[:EPOCH_NONCE_BYTES])
 
 
 def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
@@ -130,11 +130,11 @@ def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
     return digest + epoch
 
 
-def hash_run_prefix(previous_hash: bytes, events: Sequence[bytes], run_seal: event_pb2.Seal) -> bytes:
+def hash_run_prefix(previous_hash: bytes, events: Sequence[bytes], run_signature: event_pb2.BatchSignature) -> bytes:
     """Returns the chain hash after the first `events` of a run. Inside a collapsed run, only its epoch is known."""
-    if not any(events) and (epoch := get_epoch(run_seal.chain_hash)):
+    if not any(events) and (epoch := get_epoch(run_signature.chain_hash)):
         return _UNKNOWN_DIGEST + epoch
-    return extend_chain(_enter_epoch_of(previous_hash, run_seal), events)
+    return extend_chain(_enter_epoch_of(previous_hash, run_signature), events)
 
 
 def is_same_history(chain_hash: bytes, other_hash: bytes) -> bool:
@@ -144,46 +144,46 @@ def is_same_history(chain_hash: bytes, other_hash: bytes) -> bool:
     return chain_hash == other_hash
 
 
-def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
+def matches_signature(chain_hash: bytes, run: event_pb2.Run) -> bool:
     """Returns whether the run's events, hashed onto `chain_hash`, produce the run's signed chain hash.
 
     A collapsed run must continue the epoch of `chain_hash`, or have an epoch that started at `chain_hash`.
     """
     if int(run.stream.lane) in PRUNABLE_LANES:
-        chain_hash = _enter_epoch_of(chain_hash, run.seal)
+        chain_hash = _enter_epoch_of(chain_hash, run.signature)
     if is_collapsed(run):
-        return get_epoch(chain_hash) == get_epoch(run.seal.chain_hash)
-    return extend_chain(chain_hash, run.events[:]) == run.seal.chain_hash
+        return get_epoch(chain_hash) == get_epoch(run.signature.chain_hash)
+    return extend_chain(chain_hash, run.events[:]) == run.signature.chain_hash
 
 
-def can_join(earlier: event_pb2.Seal, later: event_pb2.Seal) -> bool:
-    """Returns whether two consecutive runs have the same key and epoch, so that the later seal can cover both."""
+def can_join(earlier: event_pb2.BatchSignature, later: event_pb2.BatchSignature) -> bool:
+    """Returns whether two consecutive runs have the same key and epoch, so that the later signature can cover both."""
     return earlier.key_id == later.key_id and get_epoch(earlier.chain_hash) == get_epoch(later.chain_hash)
 
 
-def seal_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:
-    """Returns the bytes to sign for a seal (a signed checkpoint of a stream's hash chain)."""
-    return SEAL_TAG + chain_start(stream) + sequence.to_bytes(8, "big") + chain_hash
+def signature_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:
+    """Returns the bytes to sign for a signature (a signed checkpoint of a stream's hash chain)."""
+    return SIGNATURE_TAG + chain_start(stream) + sequence.to_bytes(8, "big") + chain_hash
 
 
-def seal(signer: Signer, stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Seal:
-    """Creates a seal by signing a stream's hash chain.
+def sign_chain(signer: Signer, stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.BatchSignature:
+    """Creates a signature by signing a stream's hash chain.
 
     Args:
         signer: The writer's signing key.
-        stream: The stream to seal.
-        sequence: The sequence number of the last event that the seal covers.
+        stream: The stream to sign.
+        sequence: The sequence number of the last event that the signature covers.
         chain_hash: The chain hash after that event.
     """
-    return event_pb2.Seal(
+    return event_pb2.BatchSignature(
         sequence=sequence,
         chain_hash=chain_hash,
         key_id=signer.key_id,
-        signature=signer.sign(seal_message(stream, sequence, chain_hash)),
+        value=signer.sign(signature_message(stream, sequence, chain_hash)),
     )
 
 
-def build_sealed_runs(
+def build_signed_runs(
     signer: Signer, stream: StreamId, chain_hash: bytes, writes: Sequence[Write], epoch_nonce: bytes
 ) -> Iterator[tuple[event_pb2.Run, list[Write]]]:
     """Splits consecutive writes into signed runs, and yields each run together with its writes.
@@ -200,7 +200,7 @@ def build_sealed_runs(
             stream=stream_to_message(stream),
             first_sequence=batch[0].sequence,
             events=events,
-            seal=seal(signer, stream, batch[-1].sequence, chain_hash),
+            signature=sign_chain(signer, stream, batch[-1].sequence, chain_hash),
         )
         yield run, batch
 

@@ -21,10 +21,10 @@ from federation.events.aspects import (
     KEY_RETIREMENT,
     ROOT_KEY_ROTATION,
     RUN_DECISION,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     TIMESTAMP_CAP,
 )
-from federation.events.chain import seal_message
+from federation.events.chain import signature_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
 from federation.events.incarnations import (
@@ -82,14 +82,16 @@ def adopt_genesis(write: Write | None, stream: StreamId, keys: KeyRing, table: A
     return True
 
 
-def is_genesis_run(stream: StreamId, seal: event_pb2.Seal, first_write: Write | None, keys: KeyRing) -> bool:
+def is_genesis_run(
+    stream: StreamId, signature: event_pb2.BatchSignature, first_write: Write | None, keys: KeyRing
+) -> bool:
     """Returns whether a run starts with a valid genesis, and is signed with the key that this genesis grants."""
     genesis = read_valid_genesis(first_write, stream, keys)
-    message = seal_message(stream, seal.sequence, seal.chain_hash)
+    message = signature_message(stream, signature.sequence, signature.chain_hash)
     return (
         genesis is not None
-        and genesis.key.key_id == seal.key_id
-        and keys.verifier.verify(genesis.key.public_key, message, seal.signature)
+        and genesis.key.key_id == signature.key_id
+        and keys.verifier.verify(genesis.key.public_key, message, signature.value)
     )
 
 
@@ -109,9 +111,9 @@ def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> 
 
 def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, table: AuthorityTable) -> bool:
     """Returns whether the root controller is revoking its earlier key generations (`writes.root_replacement`)."""
-    if write is None or write.aspect != STREAM_SEALED:
+    if write is None or write.aspect != STREAM_REVOKED:
         return False
-    body: records_pb2.StreamSealed = write.body()
+    body: records_pb2.StreamRevocation = write.body()
     author, generation = stream.origin.controller, get_generation(stream.origin.incarnation)
     return (
         (body.controller, body.domain, body.deferred_by) == (author, stream.domain, "")
@@ -126,7 +128,7 @@ def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, t
 
 def check_run(
     stream: StreamId,
-    seal: event_pb2.Seal,
+    signature: event_pb2.BatchSignature,
     first_write: Write | None,
     keys: KeyRing,
     table: AuthorityTable,
@@ -139,28 +141,28 @@ def check_run(
     event. Set `verified` if the signature has already been checked.
     """
     controller = stream.origin.controller
-    if not keys.has_key(controller, seal.key_id):
+    if not keys.has_key(controller, signature.key_id):
         adopt_genesis(first_write, stream, keys, table)
-        if not keys.has_key(controller, seal.key_id):
+        if not keys.has_key(controller, signature.key_id):
             is_genesis = first_write is not None and first_write.aspect == GENESIS
             return ROOT_UNKNOWN if is_genesis else KEY_UNKNOWN
-    if not verified and not keys.is_seal_valid(stream, seal):
-        return "SEAL_INVALID"
+    if not verified and not keys.is_signature_valid(stream, signature):
+        return "BATCH_SIGNATURE_INVALID"
     domain = stream.domain
     if table.get_path(domain) is None:
         parent = _get_declared_parent(stream, first_write)
         if _is_root_replacement(stream, first_write, keys, table):
             # These positions may be what makes the domain's declaration valid.
             parent = keys.find_domain(controller) or ""
-        if not parent or not _is_within_any(table, parent, keys.find_domains_of_key(controller, seal.key_id)):
+        if not parent or not _is_within_any(table, parent, keys.find_domains_of_key(controller, signature.key_id)):
             return "DOMAIN_UNKNOWN"
         domain = parent
-    return keys.check_entitlement(stream, domain, seal.sequence, seal.key_id, table)
+    return keys.check_entitlement(stream, domain, signature.sequence, signature.key_id, table)
 
 
 def is_domain_pending(stream: StreamId, first_write: Write | None, table: AuthorityTable) -> bool:
     """Returns whether the stream's domain is not in the tree, and its next event does not declare it."""
-    if first_write and first_write.aspect == STREAM_SEALED and first_write.body().positions_only:
+    if first_write and first_write.aspect == STREAM_REVOKED and first_write.body().positions_only:
         return False
     return table.get_path(stream.domain) is None and not _get_declared_parent(stream, first_write)
 
@@ -173,16 +175,18 @@ def _get_declared_parent(stream: StreamId, first_write: Write | None) -> str:
     return record.parent if record.domain == stream.domain else ""
 
 
-def check_event(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable) -> str:
+def check_event(
+    stream: StreamId, write: Write, signature: event_pb2.BatchSignature, keys: KeyRing, table: AuthorityTable
+) -> str:
     """Checks one event in a valid run. Returns a rejection reason, or an empty string if the event can be applied.
 
-    The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `seal` is
-    the seal of the enclosing run.
+    The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `signature`
+    is the signature of the enclosing run.
     """
     if _is_root_replacement(stream, write, keys, table):
         is_new_key = any(
             entitlement.first_incarnation > write.body().incarnation
-            for entitlement in keys.entitlements(stream.origin.controller, seal.key_id)
+            for entitlement in keys.entitlements(stream.origin.controller, signature.key_id)
         )
         return "" if is_new_key else KEY_NOT_VALID
     reason = ""
@@ -191,7 +195,7 @@ def check_event(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyR
     elif write.aspect == TIMESTAMP_CAP:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_RETIREMENT:
-        reason = _check_key_retirement(stream, write.body(), seal, keys)
+        reason = _check_key_retirement(stream, write.body(), signature, keys)
     elif write.aspect == ROOT_KEY_ROTATION:
         reason = _check_root_key_rotation(stream, write.body(), keys, table)
     if reason or table.is_term_known(stream.domain, write.term):
@@ -233,7 +237,7 @@ def check_granting_write(stream: StreamId, write: Write, keys: KeyRing, table: A
             return "NOT_ABOVE_ORIGIN"
         if write.aspect == RUN_DECISION and not _is_valid_decision(body):
             return "DECISION_INVALID"
-        if write.aspect == STREAM_SEALED and (body.positions_only or not is_valid_incarnation(body.incarnation)):
+        if write.aspect == STREAM_REVOKED and (body.positions_only or not is_valid_incarnation(body.incarnation)):
             return "DECISION_INVALID"
     return COUNTER_TOO_HIGH if _is_fast_forward(write, keys, table) else ""
 
@@ -245,7 +249,7 @@ def _is_fast_forward(write: Write, keys: KeyRing, table: AuthorityTable) -> bool
         return bool(body.term > table.highest_terms.get(body.domain, 0) + MAX_TERM_STEP)
     if write.aspect == KEY_GRANT and is_valid_incarnation(body.first_incarnation):
         return not keys.is_generation_plausible(body.controller, body.first_incarnation)
-    if write.aspect == STREAM_SEALED:
+    if write.aspect == STREAM_REVOKED:
         return not keys.is_generation_plausible(body.controller, body.incarnation)
     return False
 
@@ -278,7 +282,7 @@ def _is_valid_decision(body: records_pb2.UnappliedBatchDecision) -> bool:
 
 
 def _check_key_retirement(
-    stream: StreamId, body: records_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing
+    stream: StreamId, body: records_pb2.KeyRetirement, signature: event_pb2.BatchSignature, keys: KeyRing
 ) -> str:
     """Checks that a key is retired by its own controller, with a key that replaces it. Returns a reason if not."""
     is_valid = (body.controller, body.domain) == (stream.origin.controller, stream.domain) and len(
@@ -287,7 +291,7 @@ def _check_key_retirement(
     if not is_valid:
         return "KEY_RETIREMENT_INVALID"
     # A grant that permits the retirement may still be replicating.
-    replaced = keys.find_replaced_keys(body.controller, body.domain, seal.key_id)
+    replaced = keys.find_replaced_keys(body.controller, body.domain, signature.key_id)
     return "" if body.key_id in replaced else KEY_NOT_VALID
 
 

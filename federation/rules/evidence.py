@@ -24,7 +24,7 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
     def should_store(self, run: event_pb2.Run) -> bool:
         """Returns whether a rejected run should be stored: it is not a duplicate, and no limit has been reached."""
         stream = stream_from_message(run.stream)
-        return not self.is_full(stream) and run.seal.chain_hash not in self.get(stream, ())
+        return not self.is_full(stream) and run.signature.chain_hash not in self.get(stream, ())
 
     def is_full(self, stream: StreamId) -> bool:
         """Returns whether a limit prevents storing more of a stream's rejected runs."""
@@ -45,7 +45,7 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
         decisions: Iterable[RangeDecision],
     ) -> None:
         """Adds a rejected run from the commit at `offset`. `decisions` are the existing decisions for its stream."""
-        run, chain_hash = quarantined.run, quarantined.run.seal.chain_hash
+        run, chain_hash = quarantined.run, quarantined.run.signature.chain_hash
         self.setdefault(stream, {})[chain_hash] = snapshot_pb2.RefusedRun(
             chain_hash=chain_hash,
             reason=quarantined.reason,
@@ -53,7 +53,7 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
             offset=offset,
             time_ms=time_ms,
             first_sequence=run.first_sequence,
-            last_sequence=run.seal.sequence,
+            last_sequence=run.signature.sequence,
             size_bytes=sum(map(len, run.events)),
             discarded=any(decision.discards and decision.chain_hash == chain_hash for decision in decisions),
         )

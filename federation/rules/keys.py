@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from typing import NamedTuple
 
-from federation.events.chain import Verifier, compute_key_id, seal_message
+from federation.events.chain import Verifier, compute_key_id, signature_message
 from federation.events.identifiers import LANES, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation, is_reachable, is_valid_generation
 from federation.rules.authority import AuthorityTable
@@ -22,7 +22,7 @@ from federation.rules.root_key_rotation import RootChain
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import signing_key_pb2
 
-#: Reasons for rejecting a seal.
+#: Reasons for rejecting a signature.
 OUT_OF_SCOPE = "OUT_OF_SCOPE"
 KEY_UNKNOWN = "KEY_UNKNOWN"
 KEY_NOT_VALID = "KEY_NOT_VALID"
@@ -286,13 +286,13 @@ class KeyRing:
             for served_domain, retirement in retirements.items()
         )
 
-    def is_seal_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
-        """Returns whether the seal has a valid signature from a known key of the stream's writer."""
-        key = self._keys.get((stream.origin.controller, seal.key_id))
+    def is_signature_valid(self, stream: StreamId, signature: event_pb2.BatchSignature) -> bool:
+        """Returns whether the signature has a valid signature from a known key of the stream's writer."""
+        key = self._keys.get((stream.origin.controller, signature.key_id))
         if key is None:
             return False
-        message = seal_message(stream, seal.sequence, seal.chain_hash)
-        return self.verifier.verify(key, message, seal.signature)
+        message = signature_message(stream, signature.sequence, signature.chain_hash)
+        return self.verifier.verify(key, message, signature.value)
 
 
 def index_stream_ends(controller: str, ends: Iterable[records_pb2.StreamEnd]) -> dict[StreamId, records_pb2.StreamEnd]:

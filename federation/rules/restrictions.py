@@ -1,7 +1,7 @@
 """Records that limit which events are valid: stream revocations, and operator decisions on unapplied runs.
 
-An upstream controller can revoke a downstream controller's streams (`StreamSealed`), and can accept or discard events
-that are stored but unapplied. `federation.rules.acceptance` checks who may write these records.
+An upstream controller can revoke a downstream controller's streams (`StreamRevocation`), and can accept or discard
+events that are stored but unapplied. `federation.rules.acceptance` checks who may write these records.
 
 The records apply retroactively. If a replay applies events and later finds a record that invalidates them, the state
 must be rebuilt. The next replay preloads the records, so that the result does not depend on arrival order.
@@ -22,7 +22,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import controller_pb2
 
 #: Reasons why a stream accepts no more events.
-STREAM_SEALED = "STREAM_SEALED"
+STREAM_REVOKED = "STREAM_REVOKED"
 CHAIN_CONFLICT = "CHAIN_CONFLICT"
 
 #: Aspects whose records can invalidate other events, including events that arrived earlier.
@@ -38,7 +38,7 @@ class StreamLimit(NamedTuple):
     last: int
     #: Chain hash after that event, or empty if unspecified.
     chain_hash: bytes
-    reason: str = STREAM_SEALED
+    reason: str = STREAM_REVOKED
 
 
 class RangeDecision(NamedTuple):
@@ -56,7 +56,7 @@ class _Revocation(NamedTuple):
     known_generation: str
     positions: dict[StreamId, records_pb2.StreamEnd]
     #: The record, if it only locks the controller out (see `federation.writes.deferred_revocations`).
-    deferred: records_pb2.StreamSealed | None
+    deferred: records_pb2.StreamRevocation | None
 
     def covers(self, stream: StreamId, is_within: IsWithin) -> bool:
         return stream.origin.incarnation <= self.incarnation and is_within(stream.domain, self.domain)
@@ -103,7 +103,7 @@ class StreamRestrictions:
         #: The stream ends that are listed separately from their revocation, by revoked incarnation and stream.
         self._separate_ends: dict[tuple[str, StreamId], records_pb2.StreamEnd] = {}
 
-    def add_positions(self, record: records_pb2.StreamSealed) -> None:
+    def add_positions(self, record: records_pb2.StreamRevocation) -> None:
         """Adds one domain's stream ends to the revocation of a replaced root, which may arrive later."""
         for stream, end in index_stream_ends(record.controller, record.streams).items():
             if stream.domain == record.domain:
@@ -112,7 +112,7 @@ class StreamRestrictions:
                     end, self._separate_ends.get(key, end), key=lambda each: (each.last_sequence, each.chain_hash)
                 )
 
-    def add_revocation(self, record: records_pb2.StreamSealed) -> None:
+    def add_revocation(self, record: records_pb2.StreamRevocation) -> None:
         """Adds a revocation, which specifies the last valid event in each of a controller's streams."""
         entry = _Revocation(
             record.domain,
@@ -179,7 +179,7 @@ class StreamRestrictions:
             lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
         return lowest_limit
 
-    def list_deferred(self) -> list[records_pb2.StreamSealed]:
+    def list_deferred(self) -> list[records_pb2.StreamRevocation]:
         """Returns the deferred revocations whose streams no other revocation has ended yet."""
         return [
             revocation.deferred

@@ -20,9 +20,9 @@ OWN_STREAM_CACHE_SIZE = 4_096
 
 
 class ReceivedRun(NamedTuple):
-    """A received run that has not been applied yet. `verified` is true if its seal was checked on receipt."""
+    """A received run that has not been applied yet. `verified` is true if its signature was checked on receipt."""
 
-    seal: event_pb2.Seal
+    signature: event_pb2.BatchSignature
     writes: Sequence[Write | None]
     verified: bool
     #: The chain hash before the first event, and the serialized events. Set only if the run may need rechecking.
@@ -32,7 +32,7 @@ class ReceivedRun(NamedTuple):
     @property
     def first_sequence(self) -> int:
         """The sequence number of the first event."""
-        return self.seal.sequence - len(self.writes) + 1
+        return self.signature.sequence - len(self.writes) + 1
 
     def count_by_kind(self) -> dict[str, int]:
         """Counts the events by backlog kind. Pruned and invalid events are counted as messages."""
@@ -90,7 +90,7 @@ class StreamState:
 
     def find_key_ends(self) -> dict[str, int]:
         """Returns the last applied or waiting event that each key has signed, by key ID."""
-        waiting_ends = {run.seal.key_id: run.seal.sequence for run in self.waiting}
+        waiting_ends = {run.signature.key_id: run.signature.sequence for run in self.waiting}
         return dict(self.iter_applied_key_ends()) | waiting_ends
 
     def skip_to(self, last_sequence: int) -> None:
@@ -111,11 +111,11 @@ class StreamState:
         if sequence == self.received:
             return self.chain_hash
         for run in self.waiting:
-            if run.seal.sequence == sequence:
-                return run.seal.chain_hash
-            if run.first_sequence <= sequence < run.seal.sequence and run.previous_hash:
+            if run.signature.sequence == sequence:
+                return run.signature.chain_hash
+            if run.first_sequence <= sequence < run.signature.sequence and run.previous_hash:
                 events = run.events[: sequence - run.first_sequence + 1]
-                chain_hash = hash_run_prefix(run.previous_hash, events, run.seal)
+                chain_hash = hash_run_prefix(run.previous_hash, events, run.signature)
                 return expected_hash if is_same_history(chain_hash, expected_hash) else chain_hash
         return None
 
@@ -134,12 +134,12 @@ def decode_run(decoder: EventDecoder, stream: StreamId, run: event_pb2.Run) -> R
     """Decodes a run from the log. An invalid event becomes None."""
     events = run.events[:]
     try:
-        return ReceivedRun(run.seal, decoder.decode_run(stream, run, events), verified=False)
+        return ReceivedRun(run.signature, decoder.decode_run(stream, run, events), verified=False)
     except InvalidWrite:
         writes = [
             _decode_event(decoder, stream, sequence, event) for sequence, event in enumerate(events, run.first_sequence)
         ]
-        return ReceivedRun(run.seal, writes, verified=False)
+        return ReceivedRun(run.signature, writes, verified=False)
 
 
 def _decode_event(decoder: EventDecoder, stream: StreamId, sequence: int, event: bytes) -> Write | None:

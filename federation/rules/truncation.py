@@ -39,8 +39,8 @@ class Truncation(NamedTuple):
     peer: str
     #: Offset of the first commit that contains part of the peer's fork, or None if it had not been received yet.
     adopted_offset: int | None
-    #: The serialized seal of event `last_sequence`.
-    last_seal: bytes
+    #: The serialized signature of event `last_sequence`.
+    last_signature: bytes
 
 
 class Truncations(dict[StreamId, list[Truncation]]):
@@ -60,7 +60,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
             offset, sequence = self._last_adopted.get(source, (-1, 0))
             if adopted.run.first_sequence != sequence + 1:
                 self._abandoned_offsets[source] = offset
-            self._last_adopted[source] = commit.offset, adopted.run.seal.sequence
+            self._last_adopted[source] = commit.offset, adopted.run.signature.sequence
 
     def is_adoption_contiguous(self, stream: StreamId, peer: str, first_offset: int) -> bool:
         """Returns whether the runs adopted from `peer` since `first_offset` have consecutive sequence numbers."""
@@ -140,7 +140,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
         replica or a concurrent pruning job may have joined that run to the next one. Such a run is shortened again.
         """
         for truncation in self.get(stream, ()):
-            if offset > truncation.offset or run.seal.sequence <= truncation.last_sequence:
+            if offset > truncation.offset or run.signature.sequence <= truncation.last_sequence:
                 continue
             if run.first_sequence > truncation.last_sequence or not is_collapsed(run):
                 return run, truncation.offset
@@ -148,7 +148,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
                 stream=run.stream,
                 first_sequence=run.first_sequence,
                 events=run.events[: truncation.last_sequence + 1 - run.first_sequence],
-                seal=event_pb2.Seal.FromString(truncation.last_seal),
+                signature=event_pb2.BatchSignature.FromString(truncation.last_signature),
             )
         return run, None
 
@@ -166,7 +166,7 @@ def parse_truncations(commit: event_pb2.Commit) -> list[Truncation]:
             repair.incarnation,
             repair.peer,
             truncation.adopted_offset if truncation.HasField("adopted_offset") else None,
-            truncation.last_seal.SerializeToString(),
+            truncation.last_signature.SerializeToString(),
         )
         for truncation in repair.truncations
     ]

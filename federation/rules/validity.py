@@ -22,7 +22,7 @@ from federation.rules.keys import KeyRing
 from federation.rules.restrictions import (
     CHAIN_CONFLICT,
     INVALIDATING_ASPECTS,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     KnownInvalidations,
     RangeDecision,
     StreamLimit,
@@ -32,7 +32,7 @@ from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import MaskedWrite, Truncation, Truncations
 
 #: Permanent rejection reasons. The remaining events of such a stream are not kept in memory.
-FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONFLICT})
+FINAL_REASONS = frozenset({STREAM_REVOKED, CHAIN_CONFLICT})
 
 
 class RunSegment(NamedTuple):
@@ -89,13 +89,13 @@ class ValidityChecker:
         self.discovered.add(aspect, encoded_body)
         if encoded_body not in self.preloaded.records.get(aspect, ()):
             self._load_record(aspect, body)
-            if aspect == aspects.STREAM_SEALED and body.positions_only:
+            if aspect == aspects.STREAM_REVOKED and body.positions_only:
                 # If the revocation arrived first, it has voided events that are valid after all.
                 revoked_incarnation = self.restrictions.revoked_incarnation(body.controller)
                 self.needs_rebuild |= revoked_incarnation >= body.incarnation
             elif not self.needs_rebuild:
                 self.needs_rebuild = self._has_invalid_events(aspect, body.controller)
-            if aspect == aspects.STREAM_SEALED and body.controller != self._controller:
+            if aspect == aspects.STREAM_REVOKED and body.controller != self._controller:
                 # Only a replay finds the masked writes that their writer can no longer repeat.
                 self.needs_rebuild |= any(stream.origin.controller == body.controller for stream in self.truncations)
 
@@ -202,7 +202,7 @@ class ValidityChecker:
         A contradicted stream is re-evaluated if the truncations or the revocations that cover it have changed.
         Other records must not count: the stream itself may contain them, and replays would then alternate forever.
         """
-        discovered, preloaded, aspect = self.discovered, self.preloaded, aspects.STREAM_SEALED
+        discovered, preloaded, aspect = self.discovered, self.preloaded, aspects.STREAM_REVOKED
         changed = discovered.records.get(aspect, set()) ^ preloaded.records.get(aspect, set())
         revocations = [aspect.message.FromString(body) for body in changed]
         contradicted_streams = {
@@ -245,7 +245,7 @@ class ValidityChecker:
         """Decides whether to apply, skip or block the next events of `run`, given revocations and operator
         decisions.
         """
-        next_sequence, end_sequence = stream_state.applied + 1, run.seal.sequence
+        next_sequence, end_sequence = stream_state.applied + 1, run.signature.sequence
         limit, is_certified = self.limit(stream), False
         if limit is not None:
             reason = self._check_limit(stream, stream_state, run, limit)
@@ -274,7 +274,7 @@ class ValidityChecker:
         """
         if stream_state.applied >= limit.last:
             return limit.reason
-        if limit.chain_hash and run.seal.sequence >= limit.last:
+        if limit.chain_hash and run.signature.sequence >= limit.last:
             local_hash = stream_state.get_chain_hash(limit.last, limit.chain_hash)
             if local_hash is not None and local_hash != limit.chain_hash:
                 self.restrictions.mark_contradicted(stream)
@@ -309,9 +309,9 @@ class ValidityChecker:
     def _load_record(self, aspect: Aspect, body: Any) -> None:
         if aspect == KEY_RETIREMENT:
             self._keys.retire(body)
-        elif aspect == aspects.STREAM_SEALED and body.positions_only:
+        elif aspect == aspects.STREAM_REVOKED and body.positions_only:
             self.restrictions.add_positions(body)
-        elif aspect == aspects.STREAM_SEALED:
+        elif aspect == aspects.STREAM_REVOKED:
             self.restrictions.add_revocation(body)
             self._keys.add_revocation(body.controller, body.domain, body.incarnation)
         else:

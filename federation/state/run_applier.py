@@ -125,9 +125,9 @@ class RunApplier:
         """Checks an authority record of an unknown domain. Returns a rejection reason, or an empty string."""
         if self._declares_other_branch(stream, write):
             return "DOMAIN_UNKNOWN"
-        keys, tree, seal = self.keys, self.authority, run.seal
-        reason = check_run(stream, seal, write, keys, tree, verified=run.verified)
-        return reason or check_event(stream, write, seal, keys, tree)
+        keys, tree, signature = self.keys, self.authority, run.signature
+        reason = check_run(stream, signature, write, keys, tree, verified=run.verified)
+        return reason or check_event(stream, write, signature, keys, tree)
 
     def _declares_other_branch(self, stream: StreamId, write: Write) -> bool:
         """Returns whether an event would add a sibling of this controller's domain, or of an ancestor, to the tree.
@@ -148,7 +148,7 @@ class RunApplier:
         if self.authority.get_record(stream.domain) or not any(self.keys.grants()):
             return ""
         if is_certified:
-            reason = check_event(stream, write, run.seal, self.keys, self.authority)
+            reason = check_event(stream, write, run.signature, self.keys, self.authority)
         else:
             reason = self._check_declaration(stream, run, write)
         return reason if reason in PENDING_REASONS else ""
@@ -163,7 +163,7 @@ class RunApplier:
     ) -> str:
         """Applies as many of the run's events as possible. Returns why the rest are blocked, or an empty string."""
         is_local = stream.origin.controller == self.controller
-        last_sequence = run.seal.sequence
+        last_sequence = run.signature.sequence
         base_sequence = last_sequence - len(run.writes)
         get_term = self.authority.get_term
         is_restricted = self.validity.restrictions.affects(stream)
@@ -182,7 +182,7 @@ class RunApplier:
                     return "DOMAIN_UNKNOWN"
                 state.record_signing_key("")
             elif is_local:
-                state.record_signing_key(run.seal.key_id)
+                state.record_signing_key(run.signature.key_id)
             elif reason := self._check_signer(stream, state, run, applied_count):
                 return reason
             writes = run.writes[applied_count : end_sequence - base_sequence]
@@ -194,7 +194,7 @@ class RunApplier:
             for write in merges.plain(stream, filter(None, writes), applied_commit):
                 state.applied = write.sequence - 1
                 if not is_local and (stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)):
-                    reason = check_event(stream, write, run.seal, self.keys, self.authority)
+                    reason = check_event(stream, write, run.signature, self.keys, self.authority)
                     # Certified events need no grant, which may be lost or void, so neither does their retirement.
                     is_waived = is_certified and (write.aspect, reason) == (KEY_RETIREMENT, KEY_NOT_VALID)
                     if reason and not is_waived:
@@ -213,8 +213,8 @@ class RunApplier:
     def _check_signer(self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int) -> str:
         """Checks that the run's key may sign its unapplied events. Returns a rejection reason, or an empty string."""
         reason = check_run(
-            stream, run.seal, run.writes[applied_count], self.keys, self.authority, verified=run.verified
+            stream, run.signature, run.writes[applied_count], self.keys, self.authority, verified=run.verified
         )
         if not reason:
-            state.record_signing_key(run.seal.key_id)
+            state.record_signing_key(run.signature.key_id)
         return reason

@@ -26,10 +26,10 @@ from federation.events.aspects import (
     RETIREMENT,
     ROOT_KEY_ROTATION,
     RUN_DECISION,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     TIMESTAMP_CAP,
 )
-from federation.events.chain import Verifier, chain_start, is_collapsed, matches_seal
+from federation.events.chain import Verifier, chain_start, is_collapsed, matches_signature
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.incarnations import (
@@ -340,11 +340,12 @@ class FederationState:
     def _decode_if_authentic(self, stream: StreamId, rejected: event_pb2.QuarantinedRun) -> Sequence[Write | None]:
         """Returns a rejected run's events, or nothing if someone other than their writer could have made them up.
 
-        A run that does not continue the local stream cannot be checked against its seal, so the writer must send it.
+        A run that does not continue the local stream cannot be checked against its signature, so the writer must send
+        it.
         """
         run = rejected.run
-        is_authentic = self.keys.is_seal_valid(stream, run.seal) and (
-            rejected.peer == stream.origin.controller or matches_seal(self.chain_hash(stream), run)
+        is_authentic = self.keys.is_signature_valid(stream, run.signature) and (
+            rejected.peer == stream.origin.controller or matches_signature(self.chain_hash(stream), run)
         )
         return decode_run(self.decoder, stream, run).writes if is_authentic else ()
 
@@ -382,8 +383,8 @@ class FederationState:
                 f"{run.first_sequence}"
             )
         previous_hash = stream_state.chain_hash
-        stream_state.received = run.seal.sequence
-        stream_state.chain_hash = run.seal.chain_hash
+        stream_state.received = run.signature.sequence
+        stream_state.chain_hash = run.signature.chain_hash
         last_write = received_run.writes[-1]
         hlc_timestamp = max(find_latest_timestamp(received_run.writes), run.removed_hlc if last_write is None else 0)
         if last_write is None and run.first_sequence > 1 and is_collapsed(run):
@@ -395,16 +396,16 @@ class FederationState:
             received_run = received_run.with_events(run.events, previous_hash)
         stream_state.waiting.append(received_run)
         if stream.origin.controller == self.controller:
-            self.timestamp_caps.track_future_copies(stream, run.seal.chain_hash, received_run.writes, commit)
+            self.timestamp_caps.track_future_copies(stream, run.signature.chain_hash, received_run.writes, commit)
         else:
             self.timestamp_caps.track_future_events(
-                stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
+                stream, run.signature.chain_hash, received_run.writes, commit.time_ms, commit.clock
             )
         self.dropped.record_applied(stream.domain, received_run.writes)
         if (
             stream in self.evidence
-            and self.keys.is_replaced(stream, run.seal.key_id, self.authority)
-            and self.evidence.dismiss_revalidated(stream, run.seal.sequence)
+            and self.keys.is_replaced(stream, run.signature.key_id, self.authority)
+            and self.evidence.dismiss_revalidated(stream, run.signature.sequence)
         ):
             applied_commit.record_authority_change(stream.domain)
         applied_commit.streams.add(stream)
@@ -604,7 +605,7 @@ class FederationState:
         needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
         if needs_check and check_granting_write(stream, write, self.keys, self.authority):
             return
-        if aspect == STREAM_SEALED and body.deferred_by not in ("", stream.origin.controller):
+        if aspect == STREAM_REVOKED and body.deferred_by not in ("", stream.origin.controller):
             # A writer cannot make another controller sign the cut, which would outlast the writer's own revocation.
             body = deepcopy(body)
             body.deferred_by = stream.origin.controller

@@ -88,7 +88,7 @@ class VoidedEvents:
         if last_sequence == stream_state.received:
             return
         for run in stream_state.waiting:
-            if run.seal.sequence > last_sequence:
+            if run.signature.sequence > last_sequence:
                 writes = run.writes[max(0, last_sequence + 1 - run.first_sequence) :]
                 self.add(stream, writes)
                 for write in writes:

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from federation.events.aspects import KEY_RETIREMENT, RUN_DECISION, STREAM_SEALED
+from federation.events.aspects import KEY_RETIREMENT, RUN_DECISION, STREAM_REVOKED
 from federation.events.codec import Write, dot_to_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.merge import Siblings
@@ -107,7 +107,7 @@ class CheckpointRecorder:
             stream: stream_state.index.closed_page_count for stream, stream_state in state.streams.items()
         }
         self._waiting = {
-            stream: {run.seal.sequence for run in stream_state.waiting}
+            stream: {run.signature.sequence for run in stream_state.waiting}
             for stream, stream_state in state.streams.items()
             if stream_state.waiting
         }
@@ -241,12 +241,12 @@ class CheckpointRecorder:
         stored_sequences = self._waiting.pop(stream, set())
         if not stream_state.waiting and not stored_sequences:
             return
-        waiting_runs = {run.seal.sequence: run for run in stream_state.waiting}
+        waiting_runs = {run.signature.sequence: run for run in stream_state.waiting}
         for sequence, run in waiting_runs.items():
             if sequence not in stored_sequences:
                 delta.put[f"waiting/{stream_number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
                     stream=stream_to_message(stream),
-                    seal=run.seal,
+                    signature=run.signature,
                     events=run.events,
                     verified=run.verified,
                     follows=run.previous_hash,
@@ -423,7 +423,7 @@ def _encode_authorities(state: FederationState) -> bytes:
 
 def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2.Bounds:
     return snapshot_pb2.Bounds(
-        sealed=invalidations.bodies(STREAM_SEALED),
+        revocations=invalidations.bodies(STREAM_REVOKED),
         decisions=invalidations.bodies(RUN_DECISION),
         key_retirements=invalidations.bodies(KEY_RETIREMENT),
         contradicted=[stream_to_message(stream) for stream in sorted(invalidations.contradicted)],
@@ -436,7 +436,7 @@ def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2
                     dropped_sequence=truncation.dropped_sequence,
                     dropped_hash=truncation.dropped_hash,
                     adopted_offset=truncation.adopted_offset,
-                    last_seal=event_pb2.Seal.FromString(truncation.last_seal),
+                    last_signature=event_pb2.BatchSignature.FromString(truncation.last_signature),
                 ),
                 incarnation=truncation.incarnation,
                 peer=truncation.peer,

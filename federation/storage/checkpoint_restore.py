@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
-from federation.events.aspects import CONFLICT, KEY_RETIREMENT, RUN_DECISION, STREAM_SEALED
+from federation.events.aspects import CONFLICT, KEY_RETIREMENT, RUN_DECISION, STREAM_REVOKED
 from federation.events.codec import aspect_by_name, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.rules.packed_columns import unpack_columns
@@ -146,13 +146,13 @@ class _Restorer:
 
     def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
         stream = stream_from_message(run.stream)
-        first_sequence = run.seal.sequence - len(run.events) + 1
+        first_sequence = run.signature.sequence - len(run.events) + 1
         writes = [
             self._state.decoder.decode(stream, sequence, encoded_event)
             for sequence, encoded_event in enumerate(run.events, first_sequence)
         ]
         waiting = self._state.streams[stream].waiting
-        waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))
+        waiting.append(ReceivedRun(run.signature, writes, run.verified, run.follows, tuple(run.events)))
 
     def _restore_digests(self) -> None:
         sections = self._state.digests.sections
@@ -259,7 +259,7 @@ class _Restorer:
 def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations:
     invalidations = KnownInvalidations()
     for aspect, bodies in (
-        (STREAM_SEALED, part.sealed),
+        (STREAM_REVOKED, part.revocations),
         (RUN_DECISION, part.decisions),
         (KEY_RETIREMENT, part.key_retirements),
     ):
@@ -276,7 +276,7 @@ def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations
             entry.incarnation,
             entry.peer,
             entry.truncation.adopted_offset if entry.truncation.HasField("adopted_offset") else None,
-            entry.truncation.last_seal.SerializeToString(),
+            entry.truncation.last_signature.SerializeToString(),
         )
         for entry in part.truncations
     )

@@ -17,7 +17,7 @@ verifiable. A run without any remaining event needs no digests. It is collapsed,
 in the same writer epoch (see `federation.events.chain`).
 
 The approach resembles Kafka's log compaction, which also keeps the latest value per key and preserves offsets. The
-handling of causal contexts and seals is specific to Souverix.
+handling of causal contexts and signatures is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class SupersededEventFinder:
         """Scans one commit. Commits must be passed in reverse log order."""
         for run in reversed(commit.runs):
             stream = stream_from_message(run.stream)
-            if self._is_prunable(stream) and get_epoch(run.seal.chain_hash):
+            if self._is_prunable(stream) and get_epoch(run.signature.chain_hash):
                 self._scan_run(stream, run, commit.time_ms)
 
     def _scan_run(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
@@ -103,7 +103,7 @@ class SupersededEventFinder:
             # Keep the whole run, because an invalid event makes it impossible to determine what is superseded.
             return
         domain, writer, contexts = stream.domain, stream.origin, self._contexts
-        for sequence, event in zip(range(run.seal.sequence, 0, -1), reversed(events), strict=False):
+        for sequence, event in zip(range(run.signature.sequence, 0, -1), reversed(events), strict=False):
             try:
                 aspect = get_event_aspect(stream, event)
             except InvalidWrite:
@@ -169,7 +169,11 @@ def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) ->
     if all(map(is_pruned, remaining_events)):
         remaining_events = [PRUNED_EVENT] * len(events)
     return event_pb2.Run(
-        stream=run.stream, first_sequence=first, events=remaining_events, seal=run.seal, removed_hlc=removed_hlc
+        stream=run.stream,
+        first_sequence=first,
+        events=remaining_events,
+        signature=run.signature,
+        removed_hlc=removed_hlc,
     )
 
 
@@ -178,7 +182,7 @@ def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2
     if (
         empty_run is None
         or not is_collapsed(run)
-        or not can_join(empty_run.seal, run.seal)
+        or not can_join(empty_run.signature, run.signature)
         or len(empty_run.events) + len(run.events) > MAX_JOINED_EVENTS
     ):
         return None
@@ -186,7 +190,7 @@ def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2
         stream=run.stream,
         first_sequence=empty_run.first_sequence,
         events=[*empty_run.events, *run.events],
-        seal=run.seal,
+        signature=run.signature,
         removed_hlc=run.removed_hlc,
     )
 

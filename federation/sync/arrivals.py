@@ -37,7 +37,7 @@ def _find_last_before(state: FederationState, stream: StreamId, time_ms: int) ->
         middle = (low + high) // 2
         run = yield from read_run(index, stream, index.last_sequence(middle))
         if earlier := [each.last_sequence for each in run.arrivals if each.time_ms < time_ms]:
-            sequence, low = max(sequence, min(max(earlier), run.seal.sequence)), middle + 1
+            sequence, low = max(sequence, min(max(earlier), run.signature.sequence)), middle + 1
         else:
             high = middle
     return sequence

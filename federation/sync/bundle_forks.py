@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from federation.events.chain import hash_run_prefix, is_same_history, matches_seal
+from federation.events.chain import hash_run_prefix, is_same_history, matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
@@ -25,7 +25,7 @@ from federation.sync.fork_search import (
     get_revoked_end,
     has_position,
     plan_parent_truncations,
-    read_seal,
+    read_signature,
     resolves_forks,
 )
 from federation.sync.link_scope import LinkScope
@@ -47,7 +47,7 @@ class _StreamFork:
     size_bytes: int = 0
 
     def find_index(self, sequence: int) -> int:
-        return bisect_left(self.runs, sequence, key=lambda run: run.seal.sequence)
+        return bisect_left(self.runs, sequence, key=lambda run: run.signature.sequence)
 
     def contains(self, point: sync_pb2.StreamPosition) -> bool:
         if point.sequence <= self.base.sequence:
@@ -56,11 +56,11 @@ class _StreamFork:
         if index == len(self.runs):
             return False
         run = self.runs[index]
-        if point.sequence == run.seal.sequence:
-            return is_same_history(run.seal.chain_hash, point.chain_hash)
-        previous_hash = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
+        if point.sequence == run.signature.sequence:
+            return is_same_history(run.signature.chain_hash, point.chain_hash)
+        previous_hash = self.runs[index - 1].signature.chain_hash if index else self.base.chain_hash
         events = run.events[: point.sequence - run.first_sequence + 1]
-        return is_same_history(hash_run_prefix(previous_hash, events, run.seal), point.chain_hash)
+        return is_same_history(hash_run_prefix(previous_hash, events, run.signature), point.chain_hash)
 
 
 class BundleForkDetector:
@@ -168,7 +168,7 @@ class BundleForkDetector:
             self._versions[stream] = None
             if (
                 previous_hash
-                and matches_seal(previous_hash, run)
+                and matches_signature(previous_hash, run)
                 and (yield from _is_run_end(state, stream, run.first_sequence - 1))
             ):
                 self._versions[stream] = _StreamFork(PeerPosition(stream, run.first_sequence - 1, previous_hash))
@@ -177,7 +177,7 @@ class BundleForkDetector:
             return
         if fork.runs and self._peer_is_parent and fork.base.sequence >= state.received(stream):
             return  # The parent is only ahead, so there is nothing to repair.
-        end = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+        end = PeerPosition(stream, run.signature.sequence, run.signature.chain_hash)
         is_common = yield from has_position(state, end)
         # A stream can be truncated only where a run ends in this log.
         if is_common and (yield from _is_run_end(state, stream, end.sequence)):
@@ -186,7 +186,7 @@ class BundleForkDetector:
         fork.runs.append(run)
         # Common events must not fill the buffer before the fork starts. They all belong to one local run, which limits
         # their number. If that run is pruned, only a trusted signature shows that the peer has not inflated them.
-        if not (is_common and state.limit(stream) is None and state.keys.is_seal_valid(stream, run.seal)):
+        if not (is_common and state.limit(stream) is None and state.keys.is_signature_valid(stream, run.signature)):
             fork.size_bytes += run.ByteSize()
 
     def compare(self, wall_ms: int = 0) -> Generator[int | event_pb2.Run, Any, ForkResult]:
@@ -196,7 +196,7 @@ class BundleForkDetector:
         """
         forks = {stream: fork for stream, fork in self._versions.items() if fork and fork.runs}
         ends = [
-            PeerPosition(stream, fork.runs[-1].seal.sequence, fork.runs[-1].seal.chain_hash)
+            PeerPosition(stream, fork.runs[-1].signature.sequence, fork.runs[-1].signature.chain_hash)
             for stream, fork in forks.items()
         ]
         search = compare(
@@ -260,7 +260,7 @@ class BundleForkDetector:
 
 
 def _is_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bool]:
-    return (yield from read_seal(state, stream, sequence)).sequence == sequence
+    return (yield from read_signature(state, stream, sequence)).sequence == sequence
 
 
 def _answer_find_fork(forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFork) -> sync_pb2.ForkFound:
@@ -272,7 +272,7 @@ def _answer_find_fork(forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFo
             common_sequences = (point.sequence for point in entry.points if fork.contains(point))
             response.streams.add(stream=entry.stream, sequence=max(common_sequences, default=0))
         else:
-            response.seals.append(fork.runs[-1].seal)
+            response.signatures.append(fork.runs[-1].signature)
     return response
 
 
@@ -284,8 +284,8 @@ def _answer_show_run(forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowRun
 
 def plan_bundle_truncations(
     state: FederationState, rejected_versions: Iterable[RejectedVersion]
-) -> LogQuery[dict[StreamId, event_pb2.Seal]]:
-    """Returns the seal at which to truncate each stream whose local fork the parent has rejected.
+) -> LogQuery[dict[StreamId, event_pb2.BatchSignature]]:
+    """Returns the signature at which to truncate each stream whose local fork the parent has rejected.
 
     Raises the same errors as `plan_parent_truncations`.
     """

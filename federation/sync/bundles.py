@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from federation.events.chain import matches_seal
+from federation.events.chain import matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.name_collisions import is_declined
@@ -102,7 +102,7 @@ class RunStatus(enum.Enum):
     #: The log has different events under the same sequence numbers.
     ROLLBACK = "ROLLBACK"
     #: The signing key is known, but the signature is invalid.
-    FORGED = "SEAL_INVALID"
+    FORGED = "BATCH_SIGNATURE_INVALID"
     #: The run's domain lost an ID collision. Only the collision is recorded (see `federation.sync.name_claims`).
     DECLINED = "DECLINED"
     #: The peer may not send this stream.
@@ -139,7 +139,7 @@ class BundleChecker:
         self._heads: dict[StreamId, StreamHead] = {}
         #: For each stream with new runs, the position in the local log.
         self._local_heads: dict[StreamId, StreamHead] = {}
-        #: Each public key as of its first use in the bundle, or None if it was unknown. Used to verify seals.
+        #: Each public key as of its first use in the bundle, or None if it was unknown. Used to verify signatures.
         self._keys: dict[tuple[str, str], bytes | None] = {}
 
     def classify(self, run: event_pb2.Run) -> RunStatus:
@@ -154,29 +154,29 @@ class BundleChecker:
             return RunStatus.DECLINED
         bundle_head = self._heads.get(stream)
         received_sequence, chain_hash = bundle_head or (self._state.received(stream), self._state.chain_hash(stream))
-        if run.seal.sequence <= received_sequence:
-            matches_log = run.seal.sequence < received_sequence or run.seal.chain_hash == chain_hash
+        if run.signature.sequence <= received_sequence:
+            matches_log = run.signature.sequence < received_sequence or run.signature.chain_hash == chain_hash
             return RunStatus.APPLIED if matches_log else RunStatus.ROLLBACK
         if run.first_sequence > received_sequence + 1:
             self.missing.setdefault(stream, MissingRange(stream, received_sequence + 1, run.first_sequence - 1))
             self.events_after_gaps += len(run.events)
             return RunStatus.GAP
         if bundle_head is None:
-            if not matches_seal(chain_hash, trim_run(run, received_sequence)):
+            if not matches_signature(chain_hash, trim_run(run, received_sequence)):
                 return RunStatus.ROLLBACK
             self._local_heads[stream] = StreamHead(received_sequence, chain_hash)
-        if not self._seal_may_be_valid(stream, run.seal):
+        if not self._signature_may_be_valid(stream, run.signature):
             return RunStatus.FORGED
-        self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
-        self.new_events += run.seal.sequence - received_sequence
+        self._heads[stream] = StreamHead(run.signature.sequence, run.signature.chain_hash)
+        self.new_events += run.signature.sequence - received_sequence
         return RunStatus.NEW
 
-    def _seal_may_be_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
+    def _signature_may_be_valid(self, stream: StreamId, signature: event_pb2.BatchSignature) -> bool:
         """Returns False only if the signing key is known and the signature is invalid."""
-        keys, name = self._state.keys, (stream.origin.controller, seal.key_id)
+        keys, name = self._state.keys, (stream.origin.controller, signature.key_id)
         if name not in self._keys:
             self._keys[name] = keys.public_key(*name)
-        return self._keys[name] is None or keys.is_seal_valid(stream, seal)
+        return self._keys[name] is None or keys.is_signature_valid(stream, signature)
 
     def second_pass(self) -> SecondPassVerifier:
         """Returns a verifier that reuses these results for the import pass. Call it only if all runs passed."""
@@ -193,7 +193,7 @@ class SecondPassVerifier:
     state: FederationState
     #: The position of each stream with new runs. It starts at the local log's position and advances with each run.
     heads: dict[StreamId, StreamHead]
-    #: The public keys that verified the seals in the first pass.
+    #: The public keys that verified the signatures in the first pass.
     verified_keys: Mapping[tuple[str, str], bytes | None]
 
     def verify_run(self, run: event_pb2.Run) -> RunVerification | None:
@@ -202,20 +202,20 @@ class SecondPassVerifier:
         """
         stream = stream_from_message(run.stream)
         head = self.heads.get(stream)
-        if head is None or run.seal.sequence <= head.received:
+        if head is None or run.signature.sequence <= head.received:
             return None
-        self.heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
+        self.heads[stream] = StreamHead(run.signature.sequence, run.signature.chain_hash)
         received_sequence, previous_hash = head
         if run.first_sequence != received_sequence + 1:
             return None
-        keys, name = self.state.keys, (stream.origin.controller, run.seal.key_id)
+        keys, name = self.state.keys, (stream.origin.controller, run.signature.key_id)
         public_key = keys.public_key(*name)
         was_verified = public_key is not None and self.verified_keys.get(name) == public_key
         return RunVerification(
             run,
             previous_hash,
             is_chain_valid=True,
-            is_seal_valid=was_verified or keys.is_seal_valid(stream, run.seal),
+            is_signature_valid=was_verified or keys.is_signature_valid(stream, run.signature),
             writes=try_decode_run(stream, run, run.events[:], self.state.decoder),
         )
 

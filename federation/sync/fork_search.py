@@ -34,7 +34,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import chain_start, hash_run_prefix, is_collapsed, is_same_history, matches_seal
+from federation.events.chain import chain_start, hash_run_prefix, is_collapsed, is_same_history, matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
@@ -86,8 +86,8 @@ class ForkResult:
     #: Set if the peer has events from this controller's current or a later incarnation that are missing locally,
     #: which proves a rollback. The value is the highest such incarnation.
     lost_incarnation: str = ""
-    #: The streams to truncate locally in favour of the peer's fork, with the seal of the last event to keep.
-    local_truncations: dict[StreamId, event_pb2.Seal] = field(default_factory=dict)
+    #: The streams to truncate locally in favour of the peer's fork, with the signature of the last event to keep.
+    local_truncations: dict[StreamId, event_pb2.BatchSignature] = field(default_factory=dict)
     #: Offset of the first commit that contains part of the peer's fork, or None if none is stored yet.
     adopted_offset: int | None = None
     #: The streams that the peer must truncate, with the last sequence number to keep.
@@ -128,11 +128,11 @@ def get_chain_hash(state: FederationState, stream: StreamId, sequence: int) -> L
     if sequence == stream_state.received:
         return stream_state.chain_hash
     run = yield from read_run(stream_state.index, stream, sequence)
-    if run.seal.sequence == sequence:
-        return run.seal.chain_hash
+    if run.signature.sequence == sequence:
+        return run.signature.chain_hash
     events = run.events[: sequence - run.first_sequence + 1]
     previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
-    return previous_hash and hash_run_prefix(previous_hash, events, run.seal)
+    return previous_hash and hash_run_prefix(previous_hash, events, run.signature)
 
 
 def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
@@ -144,7 +144,7 @@ def has_position(state: FederationState, position: PeerPosition) -> LogQuery[boo
 def answer_find_fork(state: FederationState, query: sync_pb2.FindFork) -> LogQuery[sync_pb2.ForkFound]:
     """Answers a peer's fork query with the last matching probe point of each stream.
 
-    A stream without probe points is a request for proof, and is answered with the stream's latest seal.
+    A stream without probe points is a request for proof, and is answered with the stream's latest signature.
 
     Raises:
         InvalidWrite: If a stream ID is malformed.
@@ -162,7 +162,7 @@ def answer_find_fork(state: FederationState, query: sync_pb2.FindFork) -> LogQue
             common_sequence = yield from find_last_common(state, points)
             response.streams.add(stream=entry.stream, sequence=common_sequence)
         else:
-            response.seals.append((yield from read_seal(state, stream, state.received(stream))))
+            response.signatures.append((yield from read_signature(state, stream, state.received(stream))))
     return response
 
 
@@ -194,17 +194,17 @@ def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> 
     return points[low - 1].sequence if low else 0
 
 
-def read_seal(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Seal]:
-    """Returns the last stored seal at or before event `sequence`, or an empty seal if there is none.
+def read_signature(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[event_pb2.BatchSignature]:
+    """Returns the last stored signature at or before event `sequence`, or an empty signature if there is none.
 
     The index may list more runs than the log has, because pruning joins runs.
     """
     while sequence:
         run = yield from read_run(state.streams[stream].index, stream, sequence)
-        if run.seal.sequence == sequence:
-            return run.seal
+        if run.signature.sequence == sequence:
+            return run.signature
         sequence = run.first_sequence - 1
-    return event_pb2.Seal()
+    return event_pb2.BatchSignature()
 
 
 def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
@@ -213,7 +213,7 @@ def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[ev
     while True:
         commit = yield offset
         for run in commit.runs:
-            if run.first_sequence <= sequence <= run.seal.sequence and stream_from_message(run.stream) == stream:
+            if run.first_sequence <= sequence <= run.signature.sequence and stream_from_message(run.stream) == stream:
                 return run
         offset += 1
 
@@ -332,7 +332,7 @@ def compare(
         if (yield from has_position(state, position)):
             continue  # Another peer delivered the same events during the search.
         stream, sequence, chain_hash, _ = position
-        last_sequence = forks.setdefault(stream, event_pb2.Seal()).sequence
+        last_sequence = forks.setdefault(stream, event_pb2.BatchSignature()).sequence
         is_fork = last_sequence < received[stream]
         if peer_is_parent:
             if is_fork:
@@ -378,7 +378,7 @@ def _find_forged_forks(state: FederationState, unverified: Iterable[PeerPosition
         if stream.origin.controller in ancestors and state.received(stream)
     }
     forks = yield from _find_forks(state, list(applied))
-    return {stream: seal.sequence for stream, seal in forks.items() if seal.sequence < applied[stream]}
+    return {stream: signature.sequence for stream, signature in forks.items() if signature.sequence < applied[stream]}
 
 
 def _compare_revoked(
@@ -391,12 +391,12 @@ def _compare_revoked(
     if not received or not revoked_end.chain_hash or position.sequence < revoked_end.last:
         return
     if not (yield from has_position(state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash))):
-        common_seal = (yield from _find_forks(state, [stream]))[stream]
+        common_signature = (yield from _find_forks(state, [stream]))[stream]
     elif position.is_suspect and (yield from _has_hidden_fork(state, stream, revoked_end.last)):
-        common_seal = event_pb2.Seal()
+        common_signature = event_pb2.BatchSignature()
     else:
         return
-    common_sequence = common_seal.sequence
+    common_sequence = common_signature.sequence
     # Verify the whole fork before storing it, so that an invalid fork neither grows the log nor closes the session.
     if common_sequence == received or not (
         yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end)
@@ -404,18 +404,18 @@ def _compare_revoked(
         return
     if not (yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end, adopt_into=result)):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
-    result.local_truncations[stream] = common_seal
+    result.local_truncations[stream] = common_signature
 
 
 def _has_hidden_fork(state: FederationState, stream: StreamId, end: int) -> PeerQuery[bool]:
     """Returns whether the peer has a different chain hash before any collapsed run among the first `end` events."""
-    query, previous = sync_pb2.FindFork(), event_pb2.Seal()
+    query, previous = sync_pb2.FindFork(), event_pb2.BatchSignature()
     while previous.sequence < end:
         run = yield from read_run(state.streams[stream].index, stream, previous.sequence + 1)
         if previous.sequence and is_collapsed(run):
             points = query.streams.add(stream=run.stream).points
             points.add(sequence=previous.sequence, chain_hash=previous.chain_hash)
-        previous = run.seal
+        previous = run.signature
         if len(query.streams) == STREAMS_PER_QUERY or (query.streams and previous.sequence >= end):
             if not all(common.sequence for common in (yield from _probe(query))):
                 return True
@@ -446,11 +446,11 @@ def _fetch_revoked(
     chain_hash = yield from get_chain_hash(state, stream, after)
     while chain_hash and after < revoked_end.last:
         run = yield from _fetch_run_after(stream, after)
-        is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
+        is_key_known = state.keys.has_key(stream.origin.controller, run.signature.key_id)
         if (
             (is_collapsed(run) and not can_vouch_for(peer, stream, state))
             or not _is_continuation(run, stream, after, chain_hash)
-            or (is_key_known and not state.keys.is_seal_valid(stream, run.seal))
+            or (is_key_known and not state.keys.is_signature_valid(stream, run.signature))
         ):
             return False
         validate_run(stream, run)
@@ -460,10 +460,10 @@ def _fetch_revoked(
                 return False
             if adopt_into.adopted_offset is None:
                 adopt_into.adopted_offset = offset
-        if run.seal.sequence > revoked_end.last:
-            chain_hash = hash_run_prefix(chain_hash, run.events[: revoked_end.last - after], run.seal)
+        if run.signature.sequence > revoked_end.last:
+            chain_hash = hash_run_prefix(chain_hash, run.events[: revoked_end.last - after], run.signature)
             return is_same_history(chain_hash, revoked_end.chain_hash)
-        after, chain_hash = run.seal.sequence, run.seal.chain_hash
+        after, chain_hash = run.signature.sequence, run.signature.chain_hash
     return chain_hash == revoked_end.chain_hash
 
 
@@ -475,7 +475,9 @@ def _fetch_run_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.Run
 
 def _is_continuation(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
     return (
-        run.stream == stream_to_message(stream) and run.first_sequence == sequence + 1 and matches_seal(chain_hash, run)
+        run.stream == stream_to_message(stream)
+        and run.first_sequence == sequence + 1
+        and matches_signature(chain_hash, run)
     )
 
 
@@ -508,16 +510,16 @@ def _adopt_peer_events(
         chain_hash = yield from get_chain_hash(state, stream, last_sequence)
         while last_sequence < end_sequence:
             run = yield from _fetch_run_after(stream, last_sequence)
-            if peer_is_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
+            if peer_is_parent and not state.keys.has_key(stream.origin.controller, run.signature.key_id):
                 break
             if not (
                 _is_continuation(run, stream, last_sequence, chain_hash or b"")
-                and state.keys.is_seal_valid(stream, run.seal)
+                and state.keys.is_signature_valid(stream, run.signature)
             ):
                 raise PeerError(f"the peer did not return valid events after event {last_sequence} of {stream}")
             offset = yield run
             first_offset = first_offset if first_offset is not None else offset
-            last_sequence, chain_hash = run.seal.sequence, run.seal.chain_hash
+            last_sequence, chain_hash = run.signature.sequence, run.signature.chain_hash
     return first_offset if isinstance(first_offset, int) else None
 
 
@@ -534,14 +536,14 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
         for position in batch:
             query.streams.add(stream=stream_to_message(position.stream))
         response = yield query
-        if not isinstance(response, sync_pb2.ForkFound) or len(response.seals) != len(batch):
+        if not isinstance(response, sync_pb2.ForkFound) or len(response.signatures) != len(batch):
             raise PeerError("the peer did not return a signature for every stream in the fork query")
-        for position, seal in zip(batch, response.seals, strict=True):
+        for position, signature in zip(batch, response.signatures, strict=True):
             writer = position.stream.origin.controller
-            matches = (seal.sequence, seal.chain_hash) == (position.sequence, position.chain_hash)
-            is_key_known = state.keys.has_key(writer, seal.key_id)
-            if matches and is_key_known and state.keys.is_seal_valid(position.stream, seal):
-                key_ids[position] = seal.key_id
+            matches = (signature.sequence, signature.chain_hash) == (position.sequence, position.chain_hash)
+            is_key_known = state.keys.has_key(writer, signature.key_id)
+            if matches and is_key_known and state.keys.is_signature_valid(position.stream, signature):
+                key_ids[position] = signature.key_id
             elif not is_key_known and state.can_await_grant(position.stream.origin):
                 continue  # An ancestor granted that key, and normal sync returns the grant.
             elif writer == state.controller and state.authority.get_record(position.stream.domain):
@@ -549,7 +551,7 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
                 if matches and not is_key_known:
                     raise PeerError(
                         f"the child has events from {writer} that are signed with unknown key "
-                        f"{seal.key_id[:16]!r}. If {writer} was restored from a backup taken before a "
+                        f"{signature.key_id[:16]!r}. If {writer} was restored from a backup taken before a "
                         "key change, restore a backup from after the key change into an empty "
                         "data_dir"
                     )
@@ -559,8 +561,8 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
 
 def plan_parent_truncations(
     state: FederationState, request: sync_pb2.Truncate
-) -> LogQuery[dict[StreamId, event_pb2.Seal]]:
-    """Validates a parent's truncation request, and returns the seal of the last event to keep in each stream.
+) -> LogQuery[dict[StreamId, event_pb2.BatchSignature]]:
+    """Validates a parent's truncation request, and returns the signature of the last event to keep in each stream.
 
     Raises:
         PeerError: If a stream was written in this controller's subtree, where the parent does not resolve forks.
@@ -577,13 +579,15 @@ def plan_parent_truncations(
             raise PeerError(f"the parent is not allowed to truncate {stream}, which was written in this subtree")
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:
-            streams[stream] = yield from read_seal(state, stream, position.sequence)
+            streams[stream] = yield from read_signature(state, stream, position.sequence)
     return streams
 
 
-def _find_forks(state: FederationState, streams: Sequence[StreamId]) -> PeerQuery[dict[StreamId, event_pb2.Seal]]:
-    """Returns the seal of each stream's last run that is shared with the peer."""
-    forks: dict[StreamId, event_pb2.Seal] = {}
+def _find_forks(
+    state: FederationState, streams: Sequence[StreamId]
+) -> PeerQuery[dict[StreamId, event_pb2.BatchSignature]]:
+    """Returns the signature of each stream's last run that is shared with the peer."""
+    forks: dict[StreamId, event_pb2.BatchSignature] = {}
     unresolved_ranges = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
     while unresolved_ranges:
         batch = unresolved_ranges[:STREAMS_PER_QUERY]
@@ -600,7 +604,7 @@ def _find_forks(state: FederationState, streams: Sequence[StreamId]) -> PeerQuer
             if search_range.divergent - search_range.common == 1:
                 index = state.streams[search_range.stream].index
                 common_sequence = index.last_sequence(search_range.common) if search_range.common >= 0 else 0
-                forks[search_range.stream] = yield from read_seal(state, search_range.stream, common_sequence)
+                forks[search_range.stream] = yield from read_signature(state, search_range.stream, common_sequence)
         unresolved_ranges = [search_range for search_range in unresolved_ranges if search_range.stream not in forks]
     return forks
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from federation.errors import InvalidWrite, WrongState
-from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT, STREAM_SEALED
+from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import chain_start, extend_chain
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -86,7 +86,7 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
             if _is_too_large(grant):
                 del grant.runs[-1]
                 return grant
-            last_sequence = run.seal.sequence
+            last_sequence = run.signature.sequence
     return grant
 
 
@@ -101,7 +101,7 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
     keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
-    revocations = (write.body() for write in writes if write.aspect == STREAM_SEALED)
+    revocations = (write.body() for write in writes if write.aspect == STREAM_REVOKED)
     revoked_incarnation = max(
         (revocation.incarnation for revocation in revocations if not revocation.positions_only), default=""
     )
@@ -152,27 +152,27 @@ def _verify_and_decode_runs(state: FederationState, own_domain: str, runs: Seque
         stream = stream_from_message(run.stream)
         validate_run(stream, run)
         head = heads.get(stream) or StreamHead(0, chain_start(stream))
-        first_sequence, last_sequence = head.received + 1, run.seal.sequence
+        first_sequence, last_sequence = head.received + 1, run.signature.sequence
         if (
             (stream.domain, stream.lane) != (runs[0].stream.domain, Lane.CONTROL)
             or stream.origin.controller != state.controller
             or run.first_sequence != first_sequence
-            or not state.keys.is_seal_valid(stream, run.seal)
-            or extend_chain(head.chain_hash, run.events) != run.seal.chain_hash
-            or state.keys.check_entitlement(stream, own_domain, last_sequence, run.seal.key_id, state.authority)
-            or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
+            or not state.keys.is_signature_valid(stream, run.signature)
+            or extend_chain(head.chain_hash, run.events) != run.signature.chain_hash
+            or state.keys.check_entitlement(stream, own_domain, last_sequence, run.signature.key_id, state.authority)
+            or state.keys.is_revoked(state.controller, own_domain, run.signature.key_id, state.authority)
         ):
             raise GrantRejected(
                 f"the grant is not signed by a valid key of {state.controller}. If that key is revoked, or is still "
                 "unknown after recovery mode has ended, the child must join with a new token"
             )
-        heads[stream] = StreamHead(last_sequence, run.seal.chain_hash)
+        heads[stream] = StreamHead(last_sequence, run.signature.chain_hash)
         # Decoding is the expensive step, and the caller is not authenticated, so it comes last.
         yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))
 
 
 def _is_in_log(state: FederationState, run: event_pb2.Run) -> bool:
-    return state.received(stream_from_message(run.stream)) >= run.seal.sequence
+    return state.received(stream_from_message(run.stream)) >= run.signature.sequence
 
 
 def _is_name_reused(state: FederationState, grant: Grant) -> bool:

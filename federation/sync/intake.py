@@ -93,7 +93,7 @@ class Inbox:
             stream=stream_to_message(stream),
             first_sequence=run.first_sequence,
             events=run.events[:],
-            seal=run.seal,
+            signature=run.signature,
             removed_hlc=run.removed_hlc,
             arrivals=run.arrivals,
         )

@@ -99,7 +99,7 @@ def _must_await_recovery(proposal: Proposal, scope: LinkScope, stream: StreamId,
         scope.peer_role is PeerRole.CHILD
         # The receiver trims the events that it has, so the rest of the run need not be collapsed.
         and run.events[-1:] == [PRUNED_EVENT]
-        and run.seal.sequence > proposal.stream_head(stream).received
+        and run.signature.sequence > proposal.stream_head(stream).received
         and scope.is_from_downstream(stream)
         and is_catching_up_with_parent(proposal.state, proposal.identity)
     )
@@ -115,7 +115,7 @@ def _is_unverifiable_return(scope: LinkScope, stream: StreamId, run: event_pb2.R
         scope.peer_role is PeerRole.CHILD
         and not keys.list_granted_domains(scope.peer)
         and writer in scope.table.list_upstream_controllers(scope.own_controller)
-        and not keys.has_key(writer, run.seal.key_id)
+        and not keys.has_key(writer, run.signature.key_id)
     )
 
 
@@ -144,7 +144,7 @@ def _extract_claims(
     if writes is None:
         writes = try_decode_run(stream, run, run.events[:], state.decoder) or []
     claims = [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
-    if not claims or is_signed_by_revoked_key(state, stream, run.seal.key_id):
+    if not claims or is_signed_by_revoked_key(state, stream, run.signature.key_id):
         return []
     limit = state.limit(stream)
     return [claim for claim in claims if limit is None or claim.sequence <= limit.last]

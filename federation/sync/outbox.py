@@ -11,7 +11,7 @@ in log order.
 Slow links use smaller frames. There are only two frame sizes, because a session can resume an interrupted frame only if
 it builds an identical one.
 
-Consecutive runs with the same stream, signing key and writer epoch are joined into one run with the last seal. The
+Consecutive runs with the same stream, signing key and writer epoch are joined into one run with the last signature. The
 receiver then verifies one signature for a thousand single-event commits. Event bytes are never modified.
 """
 
@@ -85,20 +85,20 @@ class RunsFrame(NamedTuple):
 
 
 class _SplitPoint(NamedTuple):
-    """A point at which a joined run can be split, with the count, size and seal of the preceding events."""
+    """A point at which a joined run can be split, with the count, size and signature of the preceding events."""
 
     events: int
     size: int
-    seal: event_pb2.Seal
+    signature: event_pb2.BatchSignature
 
 
 @dataclass(slots=True)
 class _JoinedRun:
-    """Consecutive events of one stream, with the seal of the last one."""
+    """Consecutive events of one stream, with the signature of the last one."""
 
     stream: StreamId
     first_sequence: int
-    seal: event_pb2.Seal
+    signature: event_pb2.BatchSignature
     events: list[bytes] = field(default_factory=list)
     size: int = 0
     #: Split points in order, at least `PART_BYTES` apart.
@@ -112,17 +112,17 @@ class _JoinedRun:
     def append(self, events: list[bytes], size: int, run: event_pb2.Run, time_ms: int) -> None:
         """Appends `events`, which must be a suffix of `run`. `time_ms` is the time of the run's commit."""
         if self.arrivals is not None:
-            self.arrivals += run.arrivals or [event_pb2.Arrival(last_sequence=run.seal.sequence, time_ms=time_ms)]
+            self.arrivals += run.arrivals or [event_pb2.Arrival(last_sequence=run.signature.sequence, time_ms=time_ms)]
         if not self.removed_hlc and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES:
-            self.split_points.append(_SplitPoint(len(self.events), self.size, self.seal))
+            self.split_points.append(_SplitPoint(len(self.events), self.size, self.signature))
         self.events += events
         self.size += size
-        self.seal, self.removed_hlc = run.seal, run.removed_hlc
+        self.signature, self.removed_hlc = run.signature, run.removed_hlc
 
     def pop_part(self) -> _JoinedRun:
         """Removes and returns the events before the first split point."""
         split = self.split_points.pop(0)
-        part = _JoinedRun(self.stream, self.first_sequence, split.seal, self.events[: split.events], split.size)
+        part = _JoinedRun(self.stream, self.first_sequence, split.signature, self.events[: split.events], split.size)
         self.first_sequence += split.events
         if self.arrivals is not None:
             count = sum(each.last_sequence < self.first_sequence for each in self.arrivals)
@@ -130,7 +130,8 @@ class _JoinedRun:
         self.events = self.events[split.events :]
         self.size -= split.size
         self.split_points = [
-            _SplitPoint(point.events - split.events, point.size - split.size, point.seal) for point in self.split_points
+            _SplitPoint(point.events - split.events, point.size - split.size, point.signature)
+            for point in self.split_points
         ]
         return part
 
@@ -289,7 +290,7 @@ class Outbox:
                     stream=stream_to_message(run.stream),
                     first_sequence=run.first_sequence,
                     events=run.events,
-                    seal=run.seal,
+                    signature=run.signature,
                     removed_hlc=run.removed_hlc,
                     arrivals=run.arrivals,
                 )
@@ -418,8 +419,8 @@ class Outbox:
         has_backlog: bool,
     ) -> None:
         """Appends the unsent events of `run` to the stream's current batch, starting a new batch if necessary."""
-        sent_sequence, seal, first_sequence = self.sent.get(stream, 0), run.seal, run.first_sequence
-        sequence = seal.sequence
+        sent_sequence, signature, first_sequence = self.sent.get(stream, 0), run.signature, run.first_sequence
+        sequence = signature.sequence
         if sequence <= sent_sequence or sent_sequence >= send_limit:
             return
         if first_sequence > sent_sequence + 1:
@@ -433,7 +434,7 @@ class Outbox:
         is_collapsed = not size_bytes
         batch = batches.get(stream)
         if batch is not None and (
-            not can_join(batch.seal, seal)
+            not can_join(batch.signature, signature)
             or batch.is_collapsed != is_collapsed
             or batch.size + size_bytes > MAX_JOINED_BYTES
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
@@ -447,7 +448,7 @@ class Outbox:
                 self._flush(batches, flushed_stream, has_backlog)
             batch = None
         if batch is None:
-            batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_collapsed=is_collapsed)
+            batch = batches[stream] = _JoinedRun(stream, first_sequence, signature, is_collapsed=is_collapsed)
             if self._needs_arrival_times(stream):
                 batch.arrivals = []
             self.unacknowledged.add(stream)
@@ -470,7 +471,7 @@ class Outbox:
                 stream=stream_to_message(run.stream),
                 first_sequence=run.first_sequence,
                 events=run.events,
-                seal=run.seal,
+                signature=run.signature,
                 removed_hlc=run.removed_hlc,
                 arrivals=run.arrivals,
             )

@@ -464,7 +464,7 @@ class SyncSession:
         self._credit.record_received(size_bytes)
         accepted_runs = self._intake.admit_runs(received_runs, now_ms)
         for stream, run in accepted_runs:
-            self._acknowledgements.record_received(stream, run.seal.sequence)
+            self._acknowledgements.record_received(stream, run.signature.sequence)
         event_count = sum(len(run.events) for _, run in received_runs)
         self._replay.record_events(event_count, self._credit.waiting_bytes, now_ms)
         if len(accepted_runs) < len(received_runs):

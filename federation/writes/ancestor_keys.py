@@ -7,7 +7,7 @@ stolen parent could do the same to the streams of its replacement. The sender ke
 
 from __future__ import annotations
 
-from federation.events.chain import seal_message
+from federation.events.chain import signature_message
 from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import read_valid_genesis
@@ -35,7 +35,7 @@ class AncestorKeys:
         domain = state.keys.find_domain(writer) or ""
         if state.authority.get_path(domain) == (domain,):
             return self._admit_from_root(peer, stream, run)
-        if state.keys.has_key(writer, run.seal.key_id):
+        if state.keys.has_key(writer, run.signature.key_id):
             return True
         is_ancestor = writer in state.authority.list_upstream_controllers(state.controller)
         if writer == peer and (is_ancestor or peer_is_parent):
@@ -53,18 +53,18 @@ class AncestorKeys:
         return get_generation(incarnation) <= self._state.keys.get_latest_generation(controller)
 
     def _admit_from_root(self, peer: str, stream: StreamId, run: ReceivedRun) -> bool:
-        keys, seal, writer = self._state.keys, run.seal, stream.origin.controller
+        keys, signature, writer = self._state.keys, run.signature, stream.origin.controller
         generation = get_generation(stream.origin.incarnation)
         if writer == peer and generation == FIRST_INCARNATION:
             return True
         for write in run.writes if stream.lane is Lane.CONTROL else ():
             if genesis := read_valid_genesis(write, stream, keys):
                 self._granted[generation, genesis.key.key_id] = genesis.key.public_key
-        if keys.has_key(writer, seal.key_id):
+        if keys.has_key(writer, signature.key_id):
             return any(
                 (entitlement.first_incarnation or FIRST_INCARNATION) == generation
-                for entitlement in keys.entitlements(writer, seal.key_id)
+                for entitlement in keys.entitlements(writer, signature.key_id)
             )
-        public_key = self._granted.get((generation, seal.key_id))
-        message = seal_message(stream, seal.sequence, seal.chain_hash)
-        return public_key is not None and keys.verifier.verify(public_key, message, seal.signature)
+        public_key = self._granted.get((generation, signature.key_id))
+        message = signature_message(stream, signature.sequence, signature.chain_hash)
+        return public_key is not None and keys.verifier.verify(public_key, message, signature.value)

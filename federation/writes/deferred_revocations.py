@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import deepcopy
 
-from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_SEALED
+from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_REVOKED
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
 from federation.events.incarnations import choose_generation, get_generation, get_generation_end
@@ -26,16 +26,16 @@ from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut, last_incarnation
-from souverix.internal.v1.records_pb2 import KeyGrant, RevocationTarget, StreamSealed
+from souverix.internal.v1.records_pb2 import KeyGrant, RevocationTarget, StreamRevocation
 
 
-def list_own_deferred(state: FederationState) -> list[StreamSealed]:
+def list_own_deferred(state: FederationState) -> list[StreamRevocation]:
     """Returns the revocations whose streams this controller has yet to cut."""
     revocations = state.validity.restrictions.list_deferred()
     return [revocation for revocation in revocations if revocation.deferred_by == state.controller]
 
 
-def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[StreamSealed]:
+def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[StreamRevocation]:
     """Yields this controller's deferred revocations for which it has caught up with its parent.
 
     The root has no parent, so its revocations are due whenever it is not in recovery mode.
@@ -46,7 +46,7 @@ def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[St
             yield revocation
 
 
-def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
+def iter_due_extensions(state: FederationState) -> Iterator[StreamRevocation]:
     """Yields revocations for the key grants that this controller had forgotten when it revoked their owners.
 
     For example, a zone is rebuilt after its region's backup, and the new host is stolen. If the restored region's clock
@@ -55,7 +55,7 @@ def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
     restrictions = state.validity.restrictions
     for domain, controller in sorted(restrictions.revoked_after_restore):
         subject = f"controllers/{controller}"
-        for write in state.siblings(Key(domain, subject, STREAM_SEALED)):
+        for write in state.siblings(Key(domain, subject, STREAM_REVOKED)):
             extension = deepcopy(write.body())
             decided_in = min(extension.author_incarnation, write.origin.incarnation)
             forgotten_generations = (
@@ -76,7 +76,7 @@ def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
                 yield extension
 
 
-def write_extension(proposal: Proposal, extension: StreamSealed) -> None:
+def write_extension(proposal: Proposal, extension: StreamRevocation) -> None:
     """Extends a revocation, sparing a replacement that has joined since the restore. Raises `SigningKeyNotActive`."""
     state, controller = proposal.state, extension.controller
     revoked = state.validity.restrictions.revoked_incarnation(controller)
@@ -106,7 +106,7 @@ def iter_due_regrants(state: FederationState, identity: Identity) -> Iterator[Wr
                 write.origin.controller == identity.controller
                 and write.origin.incarnation < identity.incarnation
                 and write.body().incarnation >= generation
-                for write in state.siblings(Key(domain, grant.subject, STREAM_SEALED))
+                for write in state.siblings(Key(domain, grant.subject, STREAM_REVOKED))
             )
             if is_forgotten and restrictions.count_revocations(controller, generation) == 1:
                 yield grant
@@ -132,20 +132,20 @@ def _iter_replacements(
             yield write
 
 
-def write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
+def write_cut(proposal: Proposal, revocation: StreamRevocation) -> None:
     """Ends the streams of a deferred revocation, on behalf of its principal. Raises `SigningKeyNotActive`."""
     _write_follow_up(proposal, build_cut(proposal.state, revocation))
 
 
-def _write_follow_up(proposal: Proposal, revocation: StreamSealed) -> None:
+def _write_follow_up(proposal: Proposal, revocation: StreamRevocation) -> None:
     """Writes a revocation on behalf of the previous revocation's principal. Raises `SigningKeyNotActive`."""
-    key = Key(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED)
+    key = Key(revocation.domain, f"controllers/{revocation.controller}", STREAM_REVOKED)
     original = proposal.winner(key)
     principal = original.principal if original else f"controller:{proposal.state.controller}"
     proposal.write(*key, revocation, principal=principal)
 
 
-def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:
+def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[StreamRevocation]:
     """Yields the children's deferred revocations that need a target from this controller.
 
     A target is replaced if this controller no longer has its events, because the child could then never reach it.
@@ -157,7 +157,7 @@ def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[Str
             yield revocation
 
 
-def write_target(proposal: Proposal, revocation: StreamSealed) -> None:
+def write_target(proposal: Proposal, revocation: StreamRevocation) -> None:
     """Lists the local positions in the streams of a child's deferred revocation. Raises `SigningKeyNotActive`."""
     state, key = proposal.state, _get_target_key(revocation)
     target = RevocationTarget(streams=build_cut(state, revocation).streams)
@@ -167,17 +167,17 @@ def write_target(proposal: Proposal, revocation: StreamSealed) -> None:
     proposal.write(*key, target, principal=principal, context=context_after(own_writes))
 
 
-def _list_upstream(state: FederationState, revocation: StreamSealed) -> tuple[str, ...]:
+def _list_upstream(state: FederationState, revocation: StreamRevocation) -> tuple[str, ...]:
     """Returns the controllers upstream of a deferred revocation's author, nearest first."""
     return state.authority.list_upstream_controllers(revocation.deferred_by)
 
 
-def _get_target_key(revocation: StreamSealed) -> Key[RevocationTarget]:
+def _get_target_key(revocation: StreamRevocation) -> Key[RevocationTarget]:
     name = f"{revocation.deferred_by}.{revocation.controller}.{revocation.incarnation}"
     return Key(revocation.domain, f"revocation-targets/{name}", REVOCATION_TARGET)
 
 
-def _has_reached_target(state: FederationState, revocation: StreamSealed) -> bool:
+def _has_reached_target(state: FederationState, revocation: StreamRevocation) -> bool:
     """Returns whether the author's parent has written a target whose events are all applied here."""
     return any(
         all(

@@ -23,7 +23,7 @@ from federation.events.aspects import (
     MEMBERSHIP_COPY,
     RETIREMENT,
     REVOCATION,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 from federation.events.causality import covers, join
 from federation.events.codec import Write, dot_to_message
@@ -43,7 +43,7 @@ _COLLECTIONS: dict[Aspect, str] = {
     AUTHORITY: "domains",
     RETIREMENT: "domains",
     CERTIFICATE_AUTHORITY: "domains",
-    STREAM_SEALED: "controllers",
+    STREAM_REVOKED: "controllers",
     REVOCATION: "revocations",
 }
 
@@ -239,7 +239,7 @@ def _needs_backup_copy(write: Write) -> bool:
     """Returns whether a write adds a controller or withdraws trust, and therefore needs a backup copy."""
     if write.aspect == AUTHORITY:
         return bool(write.body().controller)
-    if write.aspect == STREAM_SEALED:
+    if write.aspect == STREAM_REVOKED:
         return not write.body().positions_only
     return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
 

@@ -19,7 +19,7 @@ from federation.errors import InvalidWrite
 from federation.events.aliases import find_alias, protect, supersedes
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
 from federation.events.causality import CausalContext
-from federation.events.chain import EPOCH_NONCE_BYTES, Signer, build_sealed_runs
+from federation.events.chain import EPOCH_NONCE_BYTES, Signer, build_signed_runs
 from federation.events.clock import HybridClock
 from federation.events.codec import (
     Term,
@@ -59,7 +59,7 @@ FULL_RUNS = 256
 #: Aspects that close a proposal to further requests, because later decisions depend on their being applied.
 CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.closes_commit)
 
-#: Upper bounds on encoding overhead: tags and lengths per event, and stream ID, sequence numbers and seal per run.
+#: Upper bounds on encoding overhead: tags and lengths per event, and stream ID, sequence numbers and signature per run.
 EVENT_OVERHEAD_BYTES = 8
 RUN_OVERHEAD_BYTES = 384
 
@@ -501,10 +501,10 @@ class Proposal:
             self.store_evidence(peer, run, reason)
         if result is not ReceiveResult.ACCEPTED:
             return result
-        received_run = ReceivedRun(run.seal, writes, verified)
+        received_run = ReceivedRun(run.signature, writes, verified)
         if not self._ancestor_keys.admit(peer, stream, received_run, peer_is_parent=peer_is_parent):
             return ReceiveResult.KEY_AWAITED
-        self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
+        self._heads[stream] = StreamHead(run.signature.sequence, run.signature.chain_hash)
         self._received_runs.append(_StagedRun(stream, run, previous_head))
         self._prepared_runs[(stream, run.first_sequence)] = received_run
         self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
@@ -533,7 +533,7 @@ class Proposal:
             for write in writes
             if write is not None and self._clock.is_from_future(write.hlc, self._clock_ms)
         ]
-        record = build_cap(stream, future_sequences, run.seal.chain_hash, self._clock.tick(self._clock_ms))
+        record = build_cap(stream, future_sequences, run.signature.chain_hash, self._clock.tick(self._clock_ms))
         principal = f"controller:{self.identity.controller}"
         self.write(*cap_key(stream.domain, record), record, principal=principal)
 
@@ -567,11 +567,11 @@ class Proposal:
         prepared_runs = dict(self._prepared_runs)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
-            for run, run_writes in build_sealed_runs(
+            for run, run_writes in build_signed_runs(
                 self._signer, stream, self.state.chain_hash(stream), writes, epoch_nonce
             ):
                 own_runs.append(run)
-                prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.seal, run_writes, verified=True)
+                prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.signature, run_writes, verified=True)
         commit = event_pb2.Commit(
             commit_id=commit_id,
             offset=self.state.next_offset,

@@ -21,7 +21,7 @@ import hashlib
 from collections.abc import Iterator
 
 from federation.events.aliases import resolve_alias, supersedes
-from federation.events.aspects import PRUNED_VALUE_REQUEST, STREAM_SEALED
+from federation.events.aspects import PRUNED_VALUE_REQUEST, STREAM_REVOKED
 from federation.events.causality import covers, join
 from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import ASPECTS, Write, context_from_messages, dot_to_message
@@ -132,7 +132,7 @@ def _is_earlier_incarnation(origin: Origin, identity: Identity) -> bool:
 def _find_last_revocation(state: FederationState, domain: str) -> int:
     """Returns the log offset of the last revocation of a controller that can write to `domain`, or -1."""
     keys = (
-        Key(state.authority.find_domain_served_by(controller) or "", f"controllers/{controller}", STREAM_SEALED)
+        Key(state.authority.find_domain_served_by(controller) or "", f"controllers/{controller}", STREAM_REVOKED)
         for controller in state.authority.controllers_on_path(domain)
     )
     return max((_get_offset(state, key.domain, write) for key in keys for write in state.siblings(key)), default=-1)

@@ -18,7 +18,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import is_genesis_run
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, OUT_OF_SCOPE
-from federation.rules.restrictions import STREAM_SEALED
+from federation.rules.restrictions import STREAM_REVOKED
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
@@ -82,7 +82,7 @@ class RunDecision(NamedTuple):
     #: The quarantine reason, if any.
     reason: str = ""
     writes: Sequence[Write | None] = ()
-    #: True if the seal was verified with a known key.
+    #: True if the signature was verified with a known key.
     verified: bool = False
 
 
@@ -96,7 +96,7 @@ def check_received_run(
     verification: RunVerification | None,
     wall_ms: int,
 ) -> RunDecision:
-    """Checks the sequence numbers, hash chain and seal of a received run.
+    """Checks the sequence numbers, hash chain and signature of a received run.
 
     Args:
         peer: The controller that sent the run.
@@ -114,19 +114,23 @@ def check_received_run(
     validate_run(stream, run)
     if stream.lane is Lane.LOCAL:
         raise InvalidWrite(f"{peer} sent events of the local lane, which is never replicated")
-    if run.seal.sequence <= head.received:
+    if run.signature.sequence <= head.received:
         return _check_duplicate(peer, stream, run, head, state)
     if run.first_sequence > head.received + 1:
         if peer == stream.origin.controller and _is_closed(peer, stream, head, state):
             # The preceding run was rejected too. Keep this one as evidence, so that its writes are reported.
-            return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_SEALED)
+            return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_REVOKED)
         return RunDecision(ReceiveResult.GAP, run)
     is_own_stream = stream.origin.controller == writer.controller
     if is_own_stream and is_above_writer(state, stream):
         # Once stored, a controller's own events are applied without checks.
         return RunDecision(ReceiveResult.QUARANTINED, run, OUT_OF_SCOPE)
     keys = state.keys
-    if is_own_stream and state.can_await_grant(stream.origin) and not keys.has_key(writer.controller, run.seal.key_id):
+    if (
+        is_own_stream
+        and state.can_await_grant(stream.origin)
+        and not keys.has_key(writer.controller, run.signature.key_id)
+    ):
         return RunDecision(ReceiveResult.KEY_AWAITED, run)
     if is_own_stream and stream.origin.incarnation >= writer.incarnation:
         return _classify_mismatched_run(peer, stream, run, state, OWN_STREAM_AHEAD)
@@ -137,9 +141,9 @@ def check_received_run(
         return RunDecision(ReceiveResult.QUARANTINED, run, EVENTS_REMOVED)
     if not verification.is_chain_valid:
         return _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH)
-    verified = keys.has_key(stream.origin.controller, run.seal.key_id)
-    if verified and not verification.is_seal_valid and not keys.is_seal_valid(stream, run.seal):
-        return RunDecision(ReceiveResult.QUARANTINED, run, "SEAL_INVALID")
+    verified = keys.has_key(stream.origin.controller, run.signature.key_id)
+    if verified and not verification.is_signature_valid and not keys.is_signature_valid(stream, run.signature):
+        return RunDecision(ReceiveResult.QUARANTINED, run, "BATCH_SIGNATURE_INVALID")
     if not verified and is_own_stream:
         # The peer is returning local events after a rollback, and their key grant has not arrived yet.
         return RunDecision(ReceiveResult.KEY_AWAITED, run)
@@ -152,23 +156,23 @@ def check_received_run(
     if verification.writes is None:
         return RunDecision(ReceiveResult.QUARANTINED, run, "UNDECODABLE")
     rejection_reason = _permanent_rejection_reason(stream, run, state)
-    if is_own_stream and not rejection_reason and _is_undeclared_overrun(stream, run.seal, state):
+    if is_own_stream and not rejection_reason and _is_undeclared_overrun(stream, run.signature, state):
         rejection_reason = KEY_SUPERSEDED
     is_returned = rejection_reason == KEY_SUPERSEDED and (
-        _may_outlive_retirement(peer, stream, run.seal.key_id, state)
-        or may_child_return(state, writer.incarnation, stream, run.seal.key_id, wall_ms)
+        _may_outlive_retirement(peer, stream, run.signature.key_id, state)
+        or may_child_return(state, writer.incarnation, stream, run.signature.key_id, wall_ms)
     )
     if rejection_reason and not is_returned:
         return RunDecision(ReceiveResult.QUARANTINED, run, rejection_reason)
     if _is_closed(peer, stream, head, state):
-        return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_SEALED)
+        return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_REVOKED)
     if not head.received and _exceeds_grant(stream.origin, state, verified=verified):
         return RunDecision(ReceiveResult.QUARANTINED, run, GENERATION_NOT_GRANTED)
     if is_stream_full(state, stream):
         return RunDecision(ReceiveResult.NO_SPACE, run)
     if stream not in state.streams and not (
         _can_add_stream(stream, state, verified=verified)
-        or (not verified and is_genesis_run(stream, run.seal, verification.writes[0], keys))
+        or (not verified and is_genesis_run(stream, run.signature, verification.writes[0], keys))
     ):
         return RunDecision(ReceiveResult.NO_SPACE, run)
     return RunDecision(ReceiveResult.ACCEPTED, run, "", verification.writes, verified)
@@ -179,11 +183,11 @@ def is_stream_full(state: FederationState, stream: StreamId) -> bool:
     return stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES
 
 
-def _is_undeclared_overrun(stream: StreamId, seal: event_pb2.Seal, state: FederationState) -> bool:
+def _is_undeclared_overrun(stream: StreamId, signature: event_pb2.BatchSignature, state: FederationState) -> bool:
     """Returns whether a retired key has signed beyond its final position in a domain that is not in the tree."""
     keys, tree = state.keys, state.authority
     return tree.get_path(stream.domain) is None and keys.is_retired_before(
-        stream, keys.find_domain(stream.origin.controller) or "", seal.sequence, seal.key_id, tree
+        stream, keys.find_domain(stream.origin.controller) or "", signature.sequence, signature.key_id, tree
     )
 
 
@@ -247,8 +251,8 @@ def _check_duplicate(
     peer: str, stream: StreamId, run: event_pb2.Run, head: StreamHead, state: FederationState
 ) -> RunDecision:
     """Checks a run whose sequence numbers are already in the log. It is either a duplicate or a fork."""
-    is_last = run.seal.sequence == head.received
-    if is_last and run.seal.chain_hash == head.chain_hash:
+    is_last = run.signature.sequence == head.received
+    if is_last and run.signature.chain_hash == head.chain_hash:
         return RunDecision(ReceiveResult.DUPLICATE, run)
     if state.validity.truncations.has_adopted_from(stream, peer):
         return RunDecision(ReceiveResult.GAP, run)
@@ -266,8 +270,8 @@ def _classify_mismatched_run(
     An unknown key is tolerated if the run comes from the writer itself or from upstream.
     """
     keys, writer = state.keys, stream.origin.controller
-    if keys.has_key(writer, run.seal.key_id):
-        is_genuine = keys.is_seal_valid(stream, run.seal)
+    if keys.has_key(writer, run.signature.key_id):
+        is_genuine = keys.is_signature_valid(stream, run.signature)
     else:
         own_domains, peer_domains = (keys.list_granted_domains(state.controller), keys.list_granted_domains(peer))
         is_upstream = any(
@@ -328,7 +332,7 @@ def _permanent_rejection_reason(stream: StreamId, run: event_pb2.Run, state: Fed
     if limit is not None and run.first_sequence > limit.last:
         return limit.reason
     keys, table = state.keys, state.authority
-    first_sequence, last_sequence, key_id = run.first_sequence, run.seal.sequence, run.seal.key_id
+    first_sequence, last_sequence, key_id = run.first_sequence, run.signature.sequence, run.signature.key_id
     controller = stream.origin.controller
     if not keys.has_restrictions(controller) or not keys.has_key(controller, key_id):
         return ""
@@ -368,10 +372,10 @@ def is_signed_by_revoked_key(state: FederationState, stream: StreamId, key_id: s
 
 
 def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
-    """Raises `InvalidWrite` if a run is empty, does not end at its seal, or is too large."""
+    """Raises `InvalidWrite` if a run is empty, does not end at its signature, or is too large."""
     if not run.events or run.first_sequence < 1:
         raise InvalidWrite(f"invalid event batch for {stream}: no events, or the first sequence number is 0")
-    if run.seal.sequence != run.first_sequence + len(run.events) - 1:
+    if run.signature.sequence != run.first_sequence + len(run.events) - 1:
         raise InvalidWrite(f"invalid event batch for {stream}: the signature is not for the last sequence number")
     if (size_bytes := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
         raise InvalidWrite(f"event batch for {stream} is too large ({size_bytes} bytes, limit {MAX_RUN_BYTES})")
@@ -385,7 +389,7 @@ def trim_run(run: event_pb2.Run, after_sequence: int) -> event_pb2.Run:
         stream=run.stream,
         first_sequence=after_sequence + 1,
         events=run.events[after_sequence + 1 - run.first_sequence :],
-        seal=run.seal,
+        signature=run.signature,
         removed_hlc=run.removed_hlc,
         arrivals=run.arrivals,
     )

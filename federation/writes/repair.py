@@ -32,13 +32,16 @@ def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
 
 
 def truncate(
-    proposal: Proposal, streams: Mapping[StreamId, event_pb2.Seal], peer: str, adopted_offset: int | None = None
+    proposal: Proposal,
+    streams: Mapping[StreamId, event_pb2.BatchSignature],
+    peer: str,
+    adopted_offset: int | None = None,
 ) -> None:
     """Truncates local streams so that they can continue with the fork from `peer`.
 
-    `streams` maps each stream to the seal of the last event to keep, which is empty to keep nothing. `adopted_offset`
-    is the first commit that contains part of the peer's fork, or None if none is stored yet. Truncating one of this
-    controller's own streams starts a new incarnation.
+    `streams` maps each stream to the signature of the last event to keep, which is empty to keep nothing.
+    `adopted_offset` is the first commit that contains part of the peer's fork, or None if none is stored yet.
+    Truncating one of this controller's own streams starts a new incarnation.
 
     Raises:
         PeerError: If a concurrent session or import has also adopted the fork. Replaying both copies would fail.
@@ -48,12 +51,12 @@ def truncate(
         raise PeerError(f"another repair of the fork from {peer} is in progress; try again")
     repair = proposal.repair
     repair.peer = peer
-    for stream, last_seal in sorted(streams.items()):
+    for stream, last_signature in sorted(streams.items()):
         head = proposal.stream_head(stream)
         repair.truncations.add(
             stream=stream_to_message(stream),
-            last_sequence=last_seal.sequence,
-            last_seal=last_seal,
+            last_sequence=last_signature.sequence,
+            last_signature=last_signature,
             dropped_sequence=head.received,
             dropped_hash=head.chain_hash,
             adopted_offset=adopted_offset,

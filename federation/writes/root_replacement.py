@@ -17,14 +17,14 @@ from __future__ import annotations
 from collections import defaultdict
 
 from federation.errors import WrongState
-from federation.events.aspects import GENESIS, STREAM_SEALED
+from federation.events.aspects import GENESIS, STREAM_REVOKED
 from federation.events.identifiers import Key, StreamId
 from federation.events.incarnations import get_generation, get_preceding_incarnation
 from federation.rules.streams import get_own_stream
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import Position, get_valid_positions
-from souverix.internal.v1.records_pb2 import Genesis, StreamSealed
+from souverix.internal.v1.records_pb2 import Genesis, StreamRevocation
 
 #: Number of domains whose positions share a commit. Each domain needs a signature.
 DOMAINS_PER_COMMIT = 64
@@ -59,11 +59,11 @@ def write_genesis_step(proposal: Proposal, genesis: Genesis) -> None:
         for domain in positions
         if domain != genesis.domain
         and all(
-            write.body().incarnation != incarnation for write in state.siblings(Key(domain, subject, STREAM_SEALED))
+            write.body().incarnation != incarnation for write in state.siblings(Key(domain, subject, STREAM_REVOKED))
         )
     ]
     for domain in subdomains[:DOMAINS_PER_COMMIT] or [genesis.domain]:
-        record = StreamSealed(
+        record = StreamRevocation(
             controller=controller,
             domain=domain,
             incarnation=incarnation,
@@ -78,7 +78,7 @@ def write_genesis_step(proposal: Proposal, genesis: Genesis) -> None:
                 last_sequence=last_sequence,
                 chain_hash=chain_hash,
             )
-        proposal.write(domain, subject, STREAM_SEALED, record, principal=f"controller:{controller}")
+        proposal.write(domain, subject, STREAM_REVOKED, record, principal=f"controller:{controller}")
 
 
 def get_genesis_key(root_domain: str) -> Key[Genesis]:

@@ -1,4 +1,4 @@
-"""Verifies the hash chain, seal and encoding of a peer's run before it is proposed to the log.
+"""Verifies the hash chain, signature and encoding of a peer's run before it is proposed to the log.
 
 Verification is most of the cost of receiving a run, so the driver does it while the previous commit is being appended.
 `Proposal.receive` reuses the result if the stream's chain hash is still the same, and otherwise verifies the run again.
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from federation.errors import InvalidWrite
-from federation.events.chain import matches_seal
+from federation.events.chain import matches_signature
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KeyRing
@@ -28,7 +28,7 @@ class RunVerification:
     previous_hash: bytes
     is_chain_valid: bool
     #: False if the signature is invalid, or if its key was unknown at the time of verification.
-    is_seal_valid: bool
+    is_signature_valid: bool
     #: The decoded events, or None if any of them is invalid.
     writes: list[Write | None] | None
 
@@ -37,13 +37,13 @@ def verify_run(
     stream: StreamId, run: event_pb2.Run, previous_hash: bytes, keys: KeyRing, decoder: EventDecoder
 ) -> RunVerification:
     """Verifies and decodes a run whose events must continue the hash chain from `previous_hash`."""
-    if not matches_seal(previous_hash, run):
-        return RunVerification(run, previous_hash, is_chain_valid=False, is_seal_valid=False, writes=None)
+    if not matches_signature(previous_hash, run):
+        return RunVerification(run, previous_hash, is_chain_valid=False, is_signature_valid=False, writes=None)
     return RunVerification(
         run,
         previous_hash,
         is_chain_valid=True,
-        is_seal_valid=keys.is_seal_valid(stream, run.seal),
+        is_signature_valid=keys.is_signature_valid(stream, run.signature),
         writes=try_decode_run(stream, run, run.events[:], decoder),
     )
 
@@ -77,5 +77,5 @@ class RunVerifier:
         """Verifies a run against the previously received run, which need not be committed yet."""
         stream = stream_from_message(run.stream)
         previous_hash = self._heads.get(stream) or self._state.chain_hash(stream)
-        self._heads[stream] = run.seal.chain_hash
+        self._heads[stream] = run.signature.chain_hash
         return verify_run(stream, run, previous_hash, self._state.keys, self._state.decoder)

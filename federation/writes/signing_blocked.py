@@ -6,14 +6,14 @@ from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import get_generation, is_restored
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
-from federation.rules.restrictions import STREAM_SEALED
+from federation.rules.restrictions import STREAM_REVOKED
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
 from federation.state.state import FederationState
 
 _ADVICE = {
     MOVING_AWAY: "this domain is moving to a new parent; retry in its successor domain (see souverixctl get move)",
     MOVING_IN: "this domain has moved, and its data is still being copied; retry shortly",
-    STREAM_SEALED: (
+    STREAM_REVOKED: (
         "an upstream controller has revoked this controller's event streams; it needs a newly "
         "granted signing key to continue in a new incarnation"
     ),
@@ -52,7 +52,7 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
     Until its first key grant arrives, a controller may sign with any key.
     """
     if state.validity.restrictions.revoked_incarnation(origin.controller) >= origin.incarnation:
-        return STREAM_SEALED
+        return STREAM_REVOKED
     keys = state.keys
     has_grant = bool(keys.list_granted_domains(origin.controller))
     if has_grant and not keys.has_key(origin.controller, key_id):

@@ -1,6 +1,6 @@
 """Revokes a downstream controller's event streams, and grants it a new signing key.
 
-A revocation (`StreamSealed`) specifies the last valid event of each stream. Every controller treats later events as
+A revocation (`StreamRevocation`) specifies the last valid event of each stream. Every controller treats later events as
 invalid, along with anything that depends on them. The revoked controller can continue in a new key generation, which is
 granted with its next key.
 """
@@ -132,7 +132,7 @@ def may_lack_events(state: FederationState, controller: str, *, is_recovering: b
 
 def decide_revocation(
     state: FederationState, controller: str, domain: str, reason: str, *, is_recovering: bool
-) -> records_pb2.StreamSealed:
+) -> records_pb2.StreamRevocation:
     """Builds a revocation that keeps the controller's existing events. Raises `InvalidWrite` if `reason` is empty.
 
     If this controller may lack some of them, the revocation is deferred (see `federation.writes.deferred_revocations`).
@@ -145,7 +145,7 @@ def decide_revocation(
     return build_revocation(state, controller, domain, positions, reason)
 
 
-def build_cut(state: FederationState, deferred: records_pb2.StreamSealed) -> records_pb2.StreamSealed:
+def build_cut(state: FederationState, deferred: records_pb2.StreamRevocation) -> records_pb2.StreamRevocation:
     """Builds the revocation that ends the streams of a deferred one. It does not cover a key granted since then."""
     controller, domain = deferred.controller, deferred.domain
     positions = {
@@ -161,7 +161,7 @@ def build_cut(state: FederationState, deferred: records_pb2.StreamSealed) -> rec
 
 def build_revocation(
     state: FederationState, controller: str, domain: str, positions: Mapping[StreamId, Position], reason: str
-) -> records_pb2.StreamSealed:
+) -> records_pb2.StreamRevocation:
     """Builds the record that revokes a controller's streams.
 
     Args:
@@ -176,7 +176,7 @@ def build_revocation(
     """
     if not reason:
         raise InvalidWrite("reason is required for the audit log", field="reason")
-    revocation = records_pb2.StreamSealed(
+    revocation = records_pb2.StreamRevocation(
         controller=controller, domain=domain, incarnation=last_incarnation(state, controller), reason=reason
     )
     if (own_incarnation := state.get_own_incarnation()) != FIRST_INCARNATION:
@@ -197,7 +197,7 @@ def build_revocation(
     return revocation
 
 
-def count_voided_events(state: FederationState, revocation: records_pb2.StreamSealed) -> int:
+def count_voided_events(state: FederationState, revocation: records_pb2.StreamRevocation) -> int:
     """Returns how many of the revoked controller's events in this log are invalid under a new revocation."""
     if revocation.deferred_by:
         return 0

@@ -4,7 +4,7 @@ Frames are protobuf messages with a `kind` oneof that includes `fragment` and `r
 `last_fragment` (docs/design/node-protocol.md).
 
 Invariant: only a frame's bulk content, which is the same on every stream, is fragmented. The rest of the frame travels
-with the last fragment. A new stream can therefore resume an interrupted transfer, and fences, seals and signatures are
+with the last fragment. A new stream can therefore resume an interrupted transfer, and fences, proofs and signatures are
 checked when the frame takes effect, as for any other frame. The design is specific to Souverix.
 
 For example, a link fails after 64 KiB of a command's 200 KiB action have arrived. In the next handshake, the receiver
@@ -32,7 +32,7 @@ BULK_FIELDS = {"command": ("action",), "attestation": ("registers", "boot_log")}
 REPLAY_KIND = "replay_chunk"
 
 #: Preferred minimum fragment size, unless the window is very small. Each fragment has about 400 bytes of overhead for
-#: headers, a seal or signature, and receipts on up to two links.
+#: headers, a proof or signature, and receipts on up to two links.
 EFFICIENT_FRAGMENT_BYTES = 4 * 1024
 
 #: Maximum fragment size. If a fast path drops to 32 kbit/s, a fragment delays a heartbeat by a tolerable two seconds.

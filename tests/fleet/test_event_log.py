@@ -158,7 +158,7 @@ def test_events_of_a_revoked_controller_are_void(fleet: Fleet) -> None:
     root.api.RevokeController(revocation)
     fleet.advance(seconds=20)
 
-    assert read_policy_versions(root) == [("honest", APPLIED, ""), ("forged", VOID, "STREAM_SEALED")]
+    assert read_policy_versions(root) == [("honest", APPLIED, ""), ("forged", VOID, "STREAM_REVOKED")]
 
 
 def test_events_dropped_by_a_fork_repair_are_void(fleet: Fleet) -> None:

@@ -93,7 +93,7 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
     assert policies(root, "zone") == {"sip": "honest"}
     batches = root.api.ListUnappliedBatches(controller_pb2.ListUnappliedBatchesRequest(domain="zone")).batches
     void = [batch for batch in batches if batch.state == controller_pb2.BATCH_STATE_VOID]
-    assert {batch.reason for batch in void} == {"STREAM_SEALED"}
+    assert {batch.reason for batch in void} == {"STREAM_REVOKED"}
 
     rebuild(fleet, zone)
     update_policy(zone, "zone/sip", "recovered")

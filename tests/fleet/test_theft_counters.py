@@ -15,7 +15,7 @@ from controller.fleet.assignment.record import (
     read_assignment,
     write_assignment,
 )
-from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT, STREAM_SEALED
+from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT, STREAM_REVOKED
 from federation.events.causality import join
 from federation.events.identifiers import Dot, Key, Origin
 from federation.writes.node_chains import LAST_EPOCH
@@ -300,7 +300,7 @@ def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Flee
 
     def revoke(proposal: Proposal) -> None:
         record = decide_revocation(proposal.state, region.id, "region", "by the thief", is_recovering=False)
-        proposal.write("region", f"controllers/{region.id}", STREAM_SEALED, record, principal="")
+        proposal.write("region", f"controllers/{region.id}", STREAM_REVOKED, record, principal="")
 
     # The thief keeps the region connected, so that it forwards its own revocation.
     with mock.patch("federation.state.lockout._has_only_revoked_keys", return_value=False):

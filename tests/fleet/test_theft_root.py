@@ -15,7 +15,7 @@ from controller.fleet.trust import read_domain_trust, trust_key
 from controller.pki.key_store import KeyStore
 from controller.replica import root_replacement
 from controller.sync.bundle import exporter
-from federation.events.aspects import RETIREMENT, STREAM_SEALED
+from federation.events.aspects import RETIREMENT, STREAM_REVOKED
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import write_genesis_step
 from federation.writes.stream_revocation import build_revocation
@@ -133,7 +133,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
 
     def exclude_zone(proposal: Proposal) -> None:
         revocation = build_revocation(proposal.state, zone.id, "zone", {}, "forged")
-        proposal.write("zone", f"controllers/{zone.id}", STREAM_SEALED, revocation, principal="user:thief")
+        proposal.write("zone", f"controllers/{zone.id}", STREAM_REVOKED, revocation, principal="user:thief")
         proposal.write("zone", "domains/zone", RETIREMENT, RETIREMENT.message(domain="zone"), principal="user:thief")
         change_root_ca(proposal)
 

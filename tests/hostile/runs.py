@@ -21,7 +21,7 @@ from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
@@ -80,14 +80,14 @@ class Runs:
                 wrong.CopyFrom(run)
                 spoil(wrong)
                 yield wrong.SerializeToString()
-                yield _resealed(wrong, stranger, wrong.seal.key_id)
-                yield _resealed(wrong, stranger, stranger.key_id)
-            yield _resealed(run, stranger, run.seal.key_id)
+                yield _signed_again(wrong, stranger, wrong.signature.key_id)
+                yield _signed_again(wrong, stranger, stranger.key_id)
+            yield _signed_again(run, stranger, run.signature.key_id)
             own = event_pb2.Run()
             own.CopyFrom(run)
             own.stream.controller = self._identity.controller
-            yield _resealed(own, self._zone_key, self._signer.key_id)
-            yield _resealed(own, self._zone_key, self._zone_key.key_id)
+            yield _signed_again(own, self._zone_key, self._signer.key_id)
+            yield _signed_again(own, self._zone_key, self._zone_key.key_id)
         chance = random.Random(len(self.originals))
         for number in range(FIELDS_SPOILED):
             run = event_pb2.Run.FromString(self.originals[number % len(self.originals)])
@@ -206,10 +206,10 @@ def _said(run: event_pb2.Run) -> object:
         run.stream.lane,
         run.first_sequence,
         list(run.events),
-        run.seal.sequence,
-        run.seal.chain_hash,
-        run.seal.key_id,
-        run.seal.signature,
+        run.signature.sequence,
+        run.signature.chain_hash,
+        run.signature.key_id,
+        run.signature.value,
     )
 
 
@@ -220,11 +220,11 @@ def _spoil_field(chance: random.Random, run: event_pb2.Run) -> None:
             at = chance.randrange(len(events))
             run.events[at] = mutated(chance, events[at], events)
         case 1:
-            run.seal.signature = mutated(chance, run.seal.signature, events)
+            run.signature.value = mutated(chance, run.signature.value, events)
         case 2:
-            run.seal.chain_hash = mutated(chance, run.seal.chain_hash, events)
+            run.signature.chain_hash = mutated(chance, run.signature.chain_hash, events)
         case 3:
-            run.seal.key_id = _spoiled_text(chance, run.seal.key_id)
+            run.signature.key_id = _spoiled_text(chance, run.signature.key_id)
         case _:
             run.stream.controller = _spoiled_text(chance, run.stream.controller)
 
@@ -245,24 +245,26 @@ def _other_lane(run: event_pb2.Run) -> None:
 
 def _renumbered(run: event_pb2.Run) -> None:
     run.first_sequence += 1
-    run.seal.sequence += 1
+    run.signature.sequence += 1
 
 
 def _without_last(run: event_pb2.Run) -> None:
     del run.events[-1]
-    run.seal.sequence -= 1
+    run.signature.sequence -= 1
 
 
 def _event_twice(run: event_pb2.Run) -> None:
     run.events.append(run.events[-1])
-    run.seal.sequence += 1
+    run.signature.sequence += 1
 
 
-def _resealed(run: event_pb2.Run, signer: Ed25519Signer, key_id: str) -> bytes:
+def _signed_again(run: event_pb2.Run, signer: Ed25519Signer, key_id: str) -> bytes:
     """Returns the run with a valid chain and signature for its events, under any key id."""
     stream = stream_from_message(run.stream)
     wrong = event_pb2.Run()
     wrong.CopyFrom(run)
-    wrong.seal.CopyFrom(seal(signer, stream, run.seal.sequence, extend_chain(chain_start(stream), run.events)))
-    wrong.seal.key_id = key_id
+    wrong.signature.CopyFrom(
+        sign_chain(signer, stream, run.signature.sequence, extend_chain(chain_start(stream), run.events))
+    )
+    wrong.signature.key_id = key_id
     return wrong.SerializeToString()

@@ -12,7 +12,7 @@ from controller.replica.node_rules import check_autonomy
 from controller.replica.writes import WriteContext, require_same_request
 from federation.errors import AuthorityError, FederationError
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
-from federation.events.chain import seal
+from federation.events.chain import sign_chain
 from federation.events.clock import HybridClock
 from federation.events.codec import aspect_by_name, stream_to_message
 from federation.events.identifiers import Lane, StreamId
@@ -34,7 +34,7 @@ from tests.federation_fixture import MemoryController, genesis_of, read_on
 from tests.federation_store import MemoryStore, contents
 from tests.scenarios import words
 from tests.scenarios.controllers import Controller, Output, connect
-from tests.unit.federation.sealed_tree import decide
+from tests.unit.federation.revoked_tree import decide
 
 USER = "user:ann"
 
@@ -292,10 +292,10 @@ class Commands:
         """`forge region-a zone-a1`: an intruder sends a controller a run in the name of a child."""
         stream = StreamId(name, self._controllers[name].identity.origin, Lane.CONTROL)
         number = self._controllers[at].state.received(stream) + 1
-        sealed = seal(Ed25519Signer.generate(), stream, number, b"not the hash of these events")
-        sealed.key_id = self._controllers[name].signer.key_id
+        signed = sign_chain(Ed25519Signer.generate(), stream, number, b"not the hash of these events")
+        signed.key_id = self._controllers[name].signer.key_id
         run = self._forged = event_pb2.Run(
-            stream=stream_to_message(stream), first_sequence=number, events=[b""], seal=sealed
+            stream=stream_to_message(stream), first_sequence=number, events=[b""], signature=signed
         )
         self._output.tell(f"intruder -> {at}", f"runs {words.events_in([run])}")
         self._controllers[at].submit(lambda proposal: proposal.receive(name, run))

@@ -44,7 +44,9 @@ def events(stream: StreamId, first: int, last: int) -> str:
 
 def events_in(runs: Iterable[event_pb2.Run]) -> str:
     """Describes the events of runs."""
-    return ", ".join(events(stream_from_message(run.stream), run.first_sequence, run.seal.sequence) for run in runs)
+    return ", ".join(
+        events(stream_from_message(run.stream), run.first_sequence, run.signature.sequence) for run in runs
+    )
 
 
 def writer(origin: Origin) -> str:

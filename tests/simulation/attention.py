@@ -21,7 +21,7 @@ from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attention.signals import FormerDomain, RejectedGrant, RetirementNotice, Signals, UnknownToParent
 from controller.sync.pending_grants import check_grant_received, describe_missing_grant, describe_rejected_grant
-from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_SEALED
+from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_REVOKED
 from federation.events.codec import stream_from_message
 from federation.sync.grants import GrantRejected, read_grant, verify_grant
 from federation.writes.domains import retire_domain
@@ -220,7 +220,7 @@ def _stop(proposal: Proposal, controller: Controller) -> None:
 def _rebuild(proposal: Proposal, child: Controller) -> None:
     """Replaces a controller with one that has a new key and an empty log, as `join` with a replacement token does."""
     revocation = decide_revocation(proposal.state, child.name, child.domain, REPAIR, is_recovering=False)
-    proposal.write(child.domain, f"controllers/{child.name}", STREAM_SEALED, revocation, principal=PRINCIPAL)
+    proposal.write(child.domain, f"controllers/{child.name}", STREAM_REVOKED, revocation, principal=PRINCIPAL)
     grant = grant_key(proposal, child, is_replacement=True)
     empty = Backup(
         SimulatedLog(child.name).copy(), grant.first_incarnation, MemoryLedger().data, len(child.signers) - 1
@@ -246,7 +246,7 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
         progress = leader_of(at).state.streams.get(stream_from_message(stream))
         if stream.domain != domain or progress is None or progress.waiting_reason not in OVERRIDABLE_REASONS:
             continue
-        if batch.chain_hash not in (run.seal.chain_hash.hex() for run in progress.waiting):
+        if batch.chain_hash not in (run.signature.chain_hash.hex() for run in progress.waiting):
             continue
         writes = (write for run in progress.waiting for write in run.writes if write)
         if not all(

@@ -153,7 +153,7 @@ class Backups:
         requests = controller.log.list_requests()
         for run in (run for commit in controller.log.commits for run in commit.runs):
             place = controller.name, stream_from_message(run.stream)
-            self.held_before[place] = max(self.held_before[place], run.seal.sequence)
+            self.held_before[place] = max(self.held_before[place], run.signature.sequence)
         controller.log.restore(backup.log)
         history.destroyed |= {(each, controller.name) for each in requests - controller.log.list_requests()}
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)

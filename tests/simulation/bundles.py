@@ -284,7 +284,7 @@ def _apply(scope: LinkScope, runs: list[event_pb2.Run]) -> Generator[list[Decide
         proposals = [
             receive(run)
             for run in runs
-            if run.seal.sequence > scope.state.received(stream_from_message(run.stream))
+            if run.signature.sequence > scope.state.received(stream_from_message(run.stream))
             or not scope.is_unambiguous(run.stream.domain)
         ]
         for stream, result in (yield proposals) if proposals else ():

@@ -277,7 +277,7 @@ class Endpoint:
                     self._quarantined.add(stream)
                 elif result is ReceiveResult.KEY_AWAITED:
                     self._quarantined.add(stream)
-                    self.session.await_key(run.seal.key_id)
+                    self.session.await_key(run.signature.key_id)
             if any(
                 result is ReceiveResult.GAP and stream not in self._quarantined
                 for stream, result in zip(streams, results, strict=True)
@@ -297,21 +297,21 @@ class Endpoint:
             return True
         state = self.replica.state
         limit = state.limit(stream)
-        if limit is not None and run.seal.sequence > limit.last:
+        if limit is not None and run.signature.sequence > limit.last:
             return True
         if state.validity.restrictions.list_deferring_controllers(stream, state.authority.is_within):
             return True
         if stream.origin.controller in self.replica.controller.fleet.history.forgetful and state.keys.is_replaced(
-            stream, run.seal.key_id, state.authority
+            stream, run.signature.key_id, state.authority
         ):
             return True  # A second retirement must cover the run, or the fleet does not converge.
-        return not state.keys.has_key(stream.origin.controller, run.seal.key_id)
+        return not state.keys.has_key(stream.origin.controller, run.signature.key_id)
 
     def _examine(self, run: event_pb2.Run) -> RunVerification:
         state = self.replica.state
         stream = stream_from_message(run.stream)
         follows = self._chains.get(stream) or state.chain_hash(stream)
-        self._chains[stream] = run.seal.chain_hash
+        self._chains[stream] = run.signature.chain_hash
         return verify_run(stream, run, follows, state.keys, state.decoder)
 
     def _close_if_rejected(self, value: None, error: Exception | None) -> None:

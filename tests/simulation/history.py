@@ -207,7 +207,7 @@ class History:
             raise InvariantViolated("I7", f"{name} is stamped {write.hlc >> 16} ms, at {limit >> 16} ms")
         self.originals.add((name, get_execution(write)))
         self.by_key[name.key].append(write)
-        if write.aspect == "stream_sealed":
+        if write.aspect == "stream_revoked":
             self.forgetful.add(write.body().controller)
             if write.body().reason != REPAIR:
                 self.faults.add("void-since" if write.body().reason == VOID_SINCE else "revocation")
@@ -245,7 +245,7 @@ class History:
         while lasts and lasts[-1] >= run.first_sequence:  # The root's log was restored from a backup.
             lasts.pop()
             bounds.pop()
-        lasts.append(run.seal.sequence)
+        lasts.append(run.signature.sequence)
         bounds.append(bound)
 
     def bound_at_root(self, stream: StreamId, sequence: int) -> int | None:

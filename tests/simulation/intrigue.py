@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from controller.fleet.recovery import is_recovering, require_not_recovering
-from federation.events.aspects import KEY_GRANT, STREAM_SEALED
-from federation.events.chain import extend_chain, seal
+from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
+from federation.events.chain import extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import FederationState
@@ -58,7 +58,7 @@ class Intrigue:
                 revocation = decide_revocation(
                     state, name, domain, "stolen", is_recovering=is_recovering(state, proposal.identity)
                 )
-            proposal.write(domain, f"controllers/{name}", STREAM_SEALED, revocation, principal=PRINCIPAL)
+            proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, revocation, principal=PRINCIPAL)
             if world.happens(REPLACED):
                 grant_key(proposal, child, is_replacement=True)
             world.trace(f"{replica.name} revokes {name} as of {age_ms} ms ago")
@@ -140,10 +140,10 @@ class Intrigue:
             policy=policy_pb2.PolicySpec(version=f"forged {self._count}"),
         ).SerializeToString()
         chain_hash = extend_chain(state.chain_hash(stream), [event])
-        made = seal(signer or signer_of("nobody"), stream, at + 1, chain_hash)
+        made = sign_chain(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
             made.key_id = child.signer_for(state).key_id
-        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=at + 1, events=[event], seal=made)
+        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=made)
 
     def _own(self, state: FederationState, child: Controller) -> StreamId | None:
         origin = Origin(child.name, max(state.keys.list_generations(child.name), default="1"))

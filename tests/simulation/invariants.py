@@ -62,8 +62,8 @@ class _Void:
     """What revocations make void, computed independently of the core from the revocations in the root's log."""
 
     def __init__(self, fleet: Fleet, stored: Stored) -> None:
-        self._seals: defaultdict[str, list[Any]] = defaultdict(list)
-        revocations = [(stream, write) for stream, write in stored if write.aspect == "stream_sealed"]
+        self._revocations: defaultdict[str, list[Any]] = defaultdict(list)
+        revocations = [(stream, write) for stream, write in stored if write.aspect == "stream_revoked"]
         # Upstream authors come first, because their revocations can void the others.
         # A replaced root revokes itself, so its later incarnations come before its earlier ones.
         revocations.sort(key=lambda each: each[0].origin.incarnation, reverse=True)
@@ -74,12 +74,12 @@ class _Void:
             if (body := write.body()).positions_only:
                 self._separate_ends[Origin(body.controller, body.incarnation)] += body.streams
             elif not (write.body().deferred_by or self.covers(stream, write.sequence)):
-                self._seals[write.body().controller].append(write.body())
+                self._revocations[write.body().controller].append(write.body())
 
     def last(self, stream: StreamId) -> int | None:
         """Returns the last valid event of a stream, or None if the stream does not end."""
         origin, found = stream.origin, []
-        for body in self._seals[origin.controller]:
+        for body in self._revocations[origin.controller]:
             if origin.incarnation <= body.incarnation:
                 named = [
                     end.last_sequence
@@ -105,7 +105,7 @@ def _check_void(fleet: Fleet, states: dict[str, FederationState], void: _Void) -
         for stream, held in state.streams.items():
             last = void.last(stream)
             if last is not None and held.applied > last:
-                _fail("I10", f"{name} has {stream} in effect up to {held.applied}, sealed at {last}")
+                _fail("I10", f"{name} has {stream} in effect up to {held.applied}, revoked at {last}")
         for key, siblings in state.table.items():
             for write in siblings:
                 if void.write(key, write.dot):

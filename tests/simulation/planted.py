@@ -259,7 +259,7 @@ def _audit_only_here(original: Callable[..., Any]) -> Callable[..., Any]:
 def _remove_current_values(original: Callable[..., Any]) -> Callable[..., Any]:
     def look_at(superseded: Any, stream: Any, run: Any, time_ms: int) -> None:
         original(superseded, stream, run, time_ms)
-        superseded.events.setdefault(stream, set()).add(run.seal.sequence)
+        superseded.events.setdefault(stream, set()).add(run.signature.sequence)
 
     return look_at
 
@@ -314,9 +314,9 @@ PLANTED: dict[str, PlantedBug] = {
     "requests-forgotten": PlantedBug("I9", Proposal, "earlier_request", _always(None)),
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "forwarded_to", _always(None)),
     "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "cancel_attempt", _always(None)),
-    "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
+    "signatures-unverified": PlantedBug("I10", KeyRing, "is_signature_valid", _always(True)),
     "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _accept_revoked_keys),
-    "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
+    "revoked-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug("I15", receive_module, "_classify_mismatched_run", _refuse_other_versions),
     "detours-open": PlantedBug(
@@ -379,7 +379,7 @@ PLANTED: dict[str, PlantedBug] = {
     "theft-not-undone": PlantedBug("I40", ValidityChecker, "_has_invalid_events", _always(False)),
     "thief-follows-node": PlantedBug("I41", placement_module, "_may_copy_late", _always(True)),
     "thief-reclaims-node": PlantedBug("I41", node_chains_module, "_has_left_subtree", _always(False)),
-    "pruned-runs-unverified": PlantedBug("I41", verification_module, "matches_seal", _trust_pruned_runs),
+    "pruned-runs-unverified": PlantedBug("I41", verification_module, "matches_signature", _trust_pruned_runs),
     "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),

@@ -42,7 +42,7 @@ Answer = Callable[[Any, Exception | None], None]
 MAX_REPLAYS = 8
 
 #: Reasons for unapplied runs that forgeries and revocations cause.
-EXPECTED = frozenset({"STREAM_SEALED", "SEAL_INVALID", "KEY_UNKNOWN", "KEY_NOT_VALID"})
+EXPECTED = frozenset({"STREAM_REVOKED", "BATCH_SIGNATURE_INVALID", "KEY_UNKNOWN", "KEY_NOT_VALID"})
 
 #: Delay before the next write to a full log.
 RETRY_MS = 100

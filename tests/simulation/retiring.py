@@ -73,7 +73,7 @@ class Retiring:
                 # A restored parent gets back from upstream what it had accepted before the retirement.
                 is_recovered = (
                     parent.parent is not None
-                    and run.seal.sequence <= self._fleet.backups.held_before[parent.name, stream]
+                    and run.signature.sequence <= self._fleet.backups.held_before[parent.name, stream]
                 )
                 if child in (writer, *self._above(writer)) and not is_recovered:
                     _fail(f"{parent.name} took {stream} after {child.domain} was retired")

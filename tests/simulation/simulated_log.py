@@ -48,7 +48,7 @@ class SimulatedLog:
         self.data.append(built.data)
         for run, _ in self.runs_added_by(built.commit):
             stream = stream_from_message(run.stream)
-            self.durable[stream] = max(run.seal.sequence, self.durable.get(stream, 0))
+            self.durable[stream] = max(run.signature.sequence, self.durable.get(stream, 0))
         return True
 
     def shorten(self, first: int, commits: list[event_pb2.Commit]) -> None:

@@ -10,7 +10,7 @@ import pytest
 from controller.features.attention.probes.grants import probe_signing_key
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
-from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
+from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NODE_SPEC, PLACEMENT, POLICY, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.rules.restrictions import StreamLimit
 from federation.state.name_collisions import collision_key, is_declined
@@ -78,7 +78,7 @@ class Story:
             record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
             if voids_all:
                 del record.streams[:]
-            proposal.write(domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL)
+            proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, record, principal=PRINCIPAL)
             grant_key(proposal, child, is_replacement=True)
 
         leader_of(at).submit(decide, lambda *_: None)  # A rebuild can interrupt the reply.
@@ -588,7 +588,7 @@ def test_a_key_grant_behind_a_lost_transfer_needs_the_transfer_and_no_further_ke
     def revoke(proposal: Proposal) -> None:
         name, domain = zone.name, zone.domain
         record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
-        proposal.write(domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL)
+        proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, record, principal=PRINCIPAL)
 
     def grant_in_lost_term(proposal: Proposal) -> None:
         with mock.patch.object(proposal.state.authority, "get_term", return_value=(1, 2, 1)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from federation.events.aspects import STREAM_SEALED
+from federation.events.aspects import STREAM_REVOKED
 from federation.events.incarnations import get_restore_number
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
@@ -24,7 +24,7 @@ def test_recovery_mode_outlasts_a_second_revocation() -> None:
 
     def revoke(proposal: Proposal) -> None:
         body = decide_revocation(proposal.state, region.name, region.domain, "stolen", is_recovering=False)
-        proposal.write(region.domain, f"controllers/{region.name}", STREAM_SEALED, body, principal=PRINCIPAL)
+        proposal.write(region.domain, f"controllers/{region.name}", STREAM_REVOKED, body, principal=PRINCIPAL)
 
     def run(command: Decide) -> None:
         leader_of(root).submit(command, lambda *_: None)

@@ -103,7 +103,7 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
         runs = selected(parent, state, scope_of(parent, child, state), held, chance)
         files += written(runs, directory, chance)
         for run in runs:
-            held[stream_from_message(run.stream)] = run.seal.sequence
+            held[stream_from_message(run.stream)] = run.signature.sequence
     carried = files + chance.choices(files, k=2)
     chance.shuffle(carried)
     while carried:

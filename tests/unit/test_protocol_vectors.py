@@ -13,7 +13,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from federation.events import aspects
 from federation.events.aspects import GENESIS
-from federation.events.chain import chain_start, seal_message
+from federation.events.chain import chain_start, signature_message
 from federation.events.clock import HybridClock, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Identity, Key, Lane, Origin, StreamId
@@ -149,9 +149,9 @@ def worked_example() -> dict[str, str]:
         "genesis signature": genesis.signature.hex(),
         "h_0": chain_start(stream).hex(),
         "first event": first.raw.hex(),
-        "h_1": run.seal.chain_hash.hex(),
-        "seal message": seal_message(stream, 1, run.seal.chain_hash).hex(),
-        "seal signature": run.seal.signature.hex(),
+        "h_1": run.signature.chain_hash.hex(),
+        "signed message": signature_message(stream, 1, run.signature.chain_hash).hex(),
+        "batch signature": run.signature.value.hex(),
         "hash after global's first commit": hash_after(EMPTY_HASH, root.commits[0][1]).hex(),
         "zone's second commit": f"{len(data)} bytes",
         **describe("zone's write", mine),

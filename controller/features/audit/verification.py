@@ -1,4 +1,4 @@
-"""Verifies an event log: the commit hash chain, each event stream's hash chain, and every seal (signature).
+"""Verifies an event log: the commit hash chain, each event stream's hash chain, and every signature.
 
 Only the signing keys are trusted. Memory use is limited to a small record per stream, plus the audit timestamps of
 restored controllers. Verification continues after an error, and reports the first error in each stream.
@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing_keys import SigningKeys
 from federation.errors import InvalidWrite
-from federation.events.chain import chain_start, is_pruned, matches_seal, seal_message
+from federation.events.chain import chain_start, is_pruned, matches_signature, signature_message
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.audit_gaps import AuditGapFinder
@@ -34,7 +34,7 @@ class _StreamCheck:
     sequence: int = 0
     events: int = 0
     removed_events: int = 0
-    seals: int = 0
+    signatures: int = 0
     error: str = ""
 
     def record_error(self, error: str) -> None:
@@ -129,7 +129,7 @@ class LogVerification:
                     stream=stream_to_message(stream),
                     events=check.events,
                     removed_events=check.removed_events,
-                    seals=check.seals,
+                    signatures=check.signatures,
                     intact=not check.error and stream not in gaps,
                     gap=gaps.get(stream),
                     error=check.error,
@@ -143,33 +143,33 @@ class LogVerification:
         location = f"events {run.first_sequence} to {last_sequence} (commit {offset})"
         if run.first_sequence != check.sequence + 1:
             check.record_error(f"{location} follow event {check.sequence}: sequence numbers are not contiguous")
-        if run.seal.sequence != last_sequence:
-            check.record_error(f"{location}: the signature is for event {run.seal.sequence}")
-        if not matches_seal(check.chain_hash, run):
+        if run.signature.sequence != last_sequence:
+            check.record_error(f"{location}: the signature is for event {run.signature.sequence}")
+        if not matches_signature(check.chain_hash, run):
             check.record_error(f"{location}: the chain hash does not match the signed hash; an event was modified")
-        seal_error = self._find_seal_error(stream, run.seal)
-        if seal_error:
-            check.record_error(f"{location}: {seal_error}")
+        signature_error = self._find_signature_error(stream, run.signature)
+        if signature_error:
+            check.record_error(f"{location}: {signature_error}")
         # Continue from the signed hash, so that one changed event does not make all later runs fail.
-        check.chain_hash = run.seal.chain_hash
+        check.chain_hash = run.signature.chain_hash
         check.sequence = last_sequence
         removed_count = sum(map(is_pruned, run.events))
         check.events += len(run.events) - removed_count
         check.removed_events += removed_count
-        check.seals += 1
+        check.signatures += 1
 
-    def _find_seal_error(self, stream: StreamId, seal: event_pb2.Seal) -> str:
+    def _find_signature_error(self, stream: StreamId, signature: event_pb2.BatchSignature) -> str:
         """Returns why an event run's signature is invalid, or an empty string if it is valid."""
         controller = stream.origin.controller
-        key = self._state.keys.public_key(controller, seal.key_id)
-        if controller == self._state.controller and seal.key_id == self._signer.key_id:
+        key = self._state.keys.public_key(controller, signature.key_id)
+        if controller == self._state.controller and signature.key_id == self._signer.key_id:
             # The controller's own key can be used before the parent's key grant has arrived.
             key = self._signer.public_key
         if key is None:
-            return f"signed with unknown key {seal.key_id} of {controller}"
-        message = seal_message(stream, seal.sequence, seal.chain_hash)
-        if not self._verifier.verify(key, message, seal.signature):
-            return f"invalid signature for key {seal.key_id} of {controller}"
+            return f"signed with unknown key {signature.key_id} of {controller}"
+        message = signature_message(stream, signature.sequence, signature.chain_hash)
+        if not self._verifier.verify(key, message, signature.value):
+            return f"invalid signature for key {signature.key_id} of {controller}"
         return ""
 
 

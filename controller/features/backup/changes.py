@@ -17,7 +17,7 @@ from federation.state.applied import AppliedCommit
 MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
     aspects.KEY_GRANT: "controllers",
     aspects.KEY_RETIREMENT: "controllers",
-    aspects.STREAM_SEALED: "controllers",
+    aspects.STREAM_REVOKED: "controllers",
     aspects.RETIREMENT: "domains",
     aspects.CERTIFICATE_AUTHORITY: "domains",
     aspects.DOMAIN_MOVE: "moves",

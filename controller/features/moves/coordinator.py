@@ -12,7 +12,7 @@ from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import summarize_names
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
-from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_SEALED
+from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_REVOKED
 from federation.state.applied import AppliedCommit
 from federation.writes import moves
 from federation.writes.move_copies import declarations_to_copy, find_incomplete_nodes, find_nodes_to_move, move_nodes
@@ -42,7 +42,7 @@ class MoveCoordinator(Reconciler[int]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move or the membership changed, and otherwise those whose source has new events."""
-        if applied.authority_changed or applied.select_keys(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT, STREAM_SEALED):
+        if applied.authority_changed or applied.select_keys(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT, STREAM_REVOKED):
             self.enqueue_initial()
         elif self._moves:
             domains = {stream.domain for stream in applied.streams}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.replica.reconciler import Reconciler, ReconcileResult
-from federation.events.aspects import PRUNED_VALUE_REQUEST, STREAM_SEALED
+from federation.events.aspects import PRUNED_VALUE_REQUEST, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes import pruned_values
@@ -25,7 +25,7 @@ class PrunedValueReconciler(Reconciler[Key]):
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues new requests, or everything if the commit may have voided events."""
         missing_count = len(self.state.voided.missing_predecessors)
-        if missing_count != self._missing_count or applied.select_keys(STREAM_SEALED):
+        if missing_count != self._missing_count or applied.select_keys(STREAM_REVOKED):
             self.enqueue_initial()
         for key in applied.select_keys(PRUNED_VALUE_REQUEST):
             self.queue.add(key)

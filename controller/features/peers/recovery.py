@@ -31,7 +31,7 @@ from federation.events.aspects import (
     NAME_COLLISION,
     REVOCATION_TARGET,
     SECRET_KEY,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
@@ -43,7 +43,7 @@ from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import build_revocation
 from federation.writes.transfers import authority_key
 from souverix.formatting import enum_field_name
-from souverix.internal.v1.records_pb2 import StreamSealed
+from souverix.internal.v1.records_pb2 import StreamRevocation
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
 
@@ -152,7 +152,7 @@ class MembershipConfirmation(ServicePart):
             for excluded_member in excluded_members:
                 write_retirement(context, excluded_member.domain, reason)
             for revocation in revocations:
-                context.write(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED, revocation)
+                context.write(revocation.domain, f"controllers/{revocation.controller}", STREAM_REVOKED, revocation)
             replace_key = request.replace_key or bool(excluded_members)
             recovery.confirm(context.write, context.proposal, replace_key=replace_key)
 
@@ -279,7 +279,7 @@ class MembershipConfirmation(ServicePart):
 
     async def _build_revocations(
         self, preview: controller_pb2.ConfirmMembershipResponse, excluded_members: Sequence[Member], reason: str
-    ) -> list[StreamSealed]:
+    ) -> list[StreamRevocation]:
         """Builds the revocations that invalidate the events received from the excluded controllers since the
         restore.
         """

@@ -27,7 +27,7 @@ from controller.rpc.services import ServicePart
 from controller.rpc.writes import require_parent, write_as_parent
 from controller.sync.log_search import search_log
 from federation.errors import InvalidField, InvalidWrite, WrongState
-from federation.events.aspects import KEY_GRANT, STREAM_SEALED
+from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
@@ -114,7 +114,7 @@ class SigningKeyService(ServicePart):
                 self._replica, controller, since_ms, cut_positions, is_visible
             )
         # A retry is answered from the stored revocation.
-        revocation = STREAM_SEALED.read(state, domain, subject) or records_pb2.StreamSealed()
+        revocation = STREAM_REVOKED.read(state, domain, subject) or records_pb2.StreamRevocation()
         lacks_events = may_lack_events(state, controller, is_recovering=self._replica.is_recovering)
 
         def decide(context: WriteContext) -> None:
@@ -129,7 +129,7 @@ class SigningKeyService(ServicePart):
                 now_ms = context.proposal.wall_ms
                 ca_record = build_revoked_record(trust, min(since_ms or now_ms, now_ms), now_ms)
                 context.write(*trust_key(domain), ca_record)
-            context.write(domain, subject, STREAM_SEALED, revocation)
+            context.write(domain, subject, STREAM_REVOKED, revocation)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.RevokeControllerResponse) -> None:
             reply.recovering = bool(revocation.deferred_by) if since_ms is None else lacks_events

@@ -19,7 +19,7 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.acceptance import CONTEXT_UNKNOWN
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
-from federation.rules.restrictions import CHAIN_CONFLICT, STREAM_SEALED
+from federation.rules.restrictions import CHAIN_CONFLICT, STREAM_REVOKED
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
 from souverix.internal.v1 import records_pb2
@@ -29,7 +29,7 @@ from souverix.v1 import controller_pb2
 OVERRIDABLE_REASONS = frozenset({KEY_UNKNOWN, KEY_NOT_VALID, KEY_SUPERSEDED})
 
 #: Reasons that are final and cannot be overridden.
-FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONFLICT})
+FINAL_REASONS = frozenset({STREAM_REVOKED, CHAIN_CONFLICT})
 
 #: Hexadecimal digits of the chain hash in a batch name, to distinguish batches that end at the same sequence number.
 NAME_DIGITS = 16

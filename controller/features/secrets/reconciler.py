@@ -20,7 +20,7 @@ from controller.fleet.secret_keys import (
 from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
-from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
+from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
@@ -57,7 +57,7 @@ class SecretKeyReconciler(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the domains affected by a key publication, revocation, log rollback or authority change."""
-        if applied.authority_changed or applied.select_keys(STREAM_SEALED, LOG_ROLLED_BACK):
+        if applied.authority_changed or applied.select_keys(STREAM_REVOKED, LOG_ROLLED_BACK):
             self.enqueue_initial()
         for key in applied.select_keys(SECRET_KEY):
             is_in_subtree = self.state.authority.is_within(key.domain, self._domain)

@@ -40,7 +40,7 @@ from federation.events.aspects import (
     ARTIFACT_VERDICT,
     AUTHORITY,
     KEY_RETIREMENT,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     SUPPLY_POLICY,
 )
 from federation.events.clock import hlc_to_ms
@@ -75,7 +75,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Enqueues changed artifacts, or all artifacts if the trust settings may have changed."""
         for key in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
-        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED, KEY_RETIREMENT):
+        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_REVOKED, KEY_RETIREMENT):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:

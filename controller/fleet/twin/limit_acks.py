@@ -15,13 +15,13 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import REVISION_ASPECTS, histories_in
 from controller.fleet.state_view import StateView, get_authority_table
 from controller.fleet.twin.value_limits import DomainLimits
-from federation.events.aspects import EXISTENCE, LIMIT_ACK, STREAM_SEALED, TIMESTAMP_CAP
+from federation.events.aspects import EXISTENCE, LIMIT_ACK, STREAM_REVOKED, TIMESTAMP_CAP
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1.records_pb2 import LimitAck
 
 #: The aspects that can change a policy's limits, or which of its concurrent values wins.
-_INPUT_ASPECTS: Final = REVISION_ASPECTS | {EXISTENCE, TIMESTAMP_CAP, STREAM_SEALED}
+_INPUT_ASPECTS: Final = REVISION_ASPECTS | {EXISTENCE, TIMESTAMP_CAP, STREAM_REVOKED}
 
 
 def limit_ack_key(domain: str) -> Key[LimitAck]:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from controller.fleet.state_view import arrived_ms
 from controller.fleet.twin.hops import Hop, get_link_key, hops_between, recorded_link
 from controller.fleet.twin.progress import is_revoked
-from federation.events.aspects import PEER_LINK, STREAM_SEALED, TIMESTAMP_CAP
+from federation.events.aspects import PEER_LINK, STREAM_REVOKED, TIMESTAMP_CAP
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.internal.v1 import records_pb2
@@ -61,7 +61,7 @@ class Routes(dict[str, Route]):
     def on_commit(self, applied: AppliedCommit, time_ms: int) -> None:
         """Drops the entries that a commit made at `time_ms` can have changed."""
         self._last_commit_ms = max(self._last_commit_ms, time_ms)
-        if applied.authority_changed or applied.select_keys(TIMESTAMP_CAP, STREAM_SEALED):
+        if applied.authority_changed or applied.select_keys(TIMESTAMP_CAP, STREAM_REVOKED):
             self.clear()
             self._last_writes.clear()
         for key in applied.select_keys(PEER_LINK):

@@ -265,7 +265,7 @@ class RelayStream:
         while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._is_closed:
             self._has_capacity.clear()
             await self._has_capacity.wait()
-        if frame.response.sealed.certificates:
+        if frame.response.authenticated.certificates:
             self._challenges[frame.node] = frame
         else:
             self._challenges.pop(frame.node, None)

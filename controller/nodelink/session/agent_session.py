@@ -40,10 +40,10 @@ from controller.nodelink.link import (
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.report_events import NodeMoved, last_report_sequence
 from controller.nodelink.reports import LinkProtocolError
+from controller.nodelink.session.frame_authenticator import FrameAuthenticator
 from controller.nodelink.session.identification import Identification
 from controller.nodelink.session.reconnect import Reconnect
 from controller.nodelink.session.scheduled_connections import answer_leave_request, connect_interval_s
-from controller.nodelink.session.sealing import Sealer
 from controller.nodelink.session.signed_frames import SignedFrameVerifier
 from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
 from controller.replica.blobs import BlobStoreError
@@ -120,7 +120,7 @@ class AgentSession:
         self._session = NodeSession(secrets.token_bytes(TOKEN_BYTES))
         self._reconnect: Reconnect | None = None
         #: Authenticates outgoing frames. None without TLS.
-        self._sealer: Sealer | None = None
+        self._authenticator: FrameAuthenticator | None = None
         #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
         self._signed_frames: SignedFrameVerifier | None = None
         #: The time between sending the challenge and receiving the proof.
@@ -159,7 +159,7 @@ class AgentSession:
         self._reader = spawn(self._serve(reconnect), on_failure=None)
         try:
             async for frame in reconnect.link.frames():
-                yield frame if self._sealer is None else self._sealer.seal(frame)
+                yield frame if self._authenticator is None else self._authenticator.authenticate(frame)
         finally:
             self.close()
 
@@ -194,8 +194,8 @@ class AgentSession:
         frame.fence.CopyFrom(self._link_manager.fence(placement.epoch))
         frame.fence.signature = self._link_manager.fence_guard.sign(frame.fence)
         if self._link_manager.authenticator is not None and hello.exchange_key:
-            self._sealer = Sealer(self._link_manager.authenticator.credentials.current, hello, frame)
-            frame = self._sealer.challenge
+            self._authenticator = FrameAuthenticator(self._link_manager.authenticator.credentials.current, hello, frame)
+            frame = self._authenticator.challenge
         self._session.transition(SessionTrigger.CAPACITY_FREE)
         return frame
 
@@ -285,7 +285,7 @@ class AgentSession:
         link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
         link.flow.start(hello.resumption.held)
         link.record_agent_state(hello)
-        link.installed_trust = installed_trust if self._sealer is not None else None
+        link.installed_trust = installed_trust if self._authenticator is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(link_manager, link, last_committed, journal, hello.public_key)

@@ -84,7 +84,7 @@ _RUN_ERRORS = {
         ),
     ),
     RunStatus.FORGED: (
-        "BUNDLE_SEAL_INVALID",
+        "BUNDLE_BATCH_SIGNATURE_INVALID",
         (
             "contains events without a valid signature from their origin. Nothing was imported; the "
             "exporter's log is corrupt, or the exporter is compromised"
@@ -368,7 +368,7 @@ class BundleImporter:
                         fork_detector.record_mismatch(stream_from_message(run.stream))
                         continue
                 if status in _RUN_ERRORS:
-                    span = f", events {run.first_sequence} to {run.seal.sequence}"
+                    span = f", events {run.first_sequence} to {run.signature.sequence}"
                     raise _build_run_error(status, peer, stream_from_message(run.stream), span)
             self.bytes_processed = reader.read_bytes
         if fork_detector is not None:
@@ -527,7 +527,7 @@ class BundleImporter:
         Such a run is accepted only after the events that introduce the key have been committed.
         """
         state, writer = self._state, run.stream.controller
-        return writer == state.controller and not state.keys.has_key(writer, run.seal.key_id)
+        return writer == state.controller and not state.keys.has_key(writer, run.signature.key_id)
 
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPassVerifier, runs: Sequence[event_pb2.Run]
@@ -537,8 +537,8 @@ class BundleImporter:
         verified_runs = []
         for run in runs:
             last_received = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
-            if run.seal.sequence > last_received or not scope.is_unambiguous(run.stream.domain):
-                verified_runs.append((run, second_pass.verify_run(run), run.seal.sequence - last_received))
+            if run.signature.sequence > last_received or not scope.is_unambiguous(run.stream.domain):
+                verified_runs.append((run, second_pass.verify_run(run), run.signature.sequence - last_received))
 
         def receive(proposal: Proposal) -> list[_RunResult]:
             return [

@@ -83,7 +83,9 @@ async def require_no_repair(replica: Replica, scope: LinkScope, manifest: bundle
         )
 
 
-async def _find_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -> dict[StreamId, event_pb2.Seal]:
+async def _find_rejected_forks(
+    replica: Replica, manifest: bundle_pb2.Manifest
+) -> dict[StreamId, event_pb2.BatchSignature]:
     """Returns the last event to keep in each local stream fork that the parent has rejected."""
     try:
         return await search_log(replica, plan_bundle_truncations(replica.state, manifest.rejected_versions))
@@ -115,7 +117,7 @@ async def _start_incarnation(replica: Replica, lost_incarnation: str, peer: str)
 
 
 async def _truncate(
-    replica: Replica, streams: dict[StreamId, event_pb2.Seal], peer: str, adopted_offset: int | None = None
+    replica: Replica, streams: dict[StreamId, event_pb2.BatchSignature], peer: str, adopted_offset: int | None = None
 ) -> NoReturn:
     """Truncates forked streams, and raises an error that asks for the bundle to be imported again."""
     journal = replica.journal()

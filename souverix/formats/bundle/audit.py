@@ -4,10 +4,10 @@ Invariant: nothing in the file is trusted unless a chain of signatures leads to 
 
 1. Replay the control lane with the rules that controllers apply to their own logs, until the result is stable. This
    yields the signing keys, the domains each key may sign for, and the last valid event of each stream.
-2. Check every audit event against its stream's hash chain, and every signed checkpoint (seal) against those keys.
+2. Check every audit event against its stream's hash chain, and every batch signature against those keys.
 
 Example: the root key signs the genesis of `global`, and `global` grants a key to `zone-a`. If event 12 of zone-a's
-audit stream was edited, and the seals are at events 10 and 20, the stream is reported as BROKEN with 10 verified
+audit stream was edited, and the signatures are at events 10 and 20, the stream is reported as BROKEN with 10 verified
 events.
 
 Memory use is limited to the control lane state, one segment, and the entry timestamps of restored controllers. The
@@ -71,7 +71,7 @@ class StreamReport:
     verified_events: int = 0
     #: Number of events in the file.
     events: int = 0
-    seals: int = 0
+    signatures: int = 0
     #: Machine-readable reason and human-readable location of the first problem. Both are empty if there is none.
     reason: str = ""
     where: str = ""
@@ -147,18 +147,18 @@ class _ChainChecker:
         """
         report = self.reports.setdefault(stream, StreamReport(stream))
         report.events += len(run.events)
-        report.seals += 1
+        report.signatures += 1
         if report.status is not ProofStatus.VERIFIED:
             return None
         last_sequence, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
-        location = f"events {run.first_sequence} to {run.seal.sequence}"
+        location = f"events {run.first_sequence} to {run.signature.sequence}"
         if run.first_sequence != last_sequence + 1:
             report.record_problem(
                 ProofStatus.BROKEN, "GAP", f"events {last_sequence + 1} to {run.first_sequence - 1} are missing"
             )
-        elif extend_chain(chain_hash, run.events) != run.seal.chain_hash:
+        elif extend_chain(chain_hash, run.events) != run.signature.chain_hash:
             report.record_problem(ProofStatus.BROKEN, "CHAIN_MISMATCH", location)
-        self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
+        self._heads[stream] = (run.signature.sequence, run.signature.chain_hash)
         return chain_hash if report.status is ProofStatus.VERIFIED else None
 
 
@@ -263,7 +263,7 @@ def _report_control(state: FederationState, report: StreamReport) -> None:
 
 def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run, previous_hash: bytes) -> None:
     """Checks an intact event run against the signing keys and any upstream decisions about its stream."""
-    stream, last_sequence = report.stream, run.seal.sequence
+    stream, last_sequence = report.stream, run.signature.sequence
     location = f"events {run.first_sequence} to {last_sequence}"
     limit = state.limit(stream)
     if limit is not None and last_sequence >= limit.last:
@@ -276,7 +276,7 @@ def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run,
             report.verified_events = max(report.verified_events, limit.last if valid_events else 0)
             report.record_problem(ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
             return
-    reason = check_run(stream, run.seal, None, state.keys, state.authority, verified=False)
+    reason = check_run(stream, run.signature, None, state.keys, state.authority, verified=False)
     if not reason:
         report.verified_events = last_sequence
         return
@@ -284,7 +284,7 @@ def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run,
         if (
             decision.first <= run.first_sequence
             and last_sequence <= decision.last
-            and (last_sequence < decision.last or decision.chain_hash == run.seal.chain_hash)
+            and (last_sequence < decision.last or decision.chain_hash == run.signature.chain_hash)
         ):
             if decision.discards:
                 report.record_problem(ProofStatus.VOID_AT_END, "DISCARDED", location)

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import EPOCH_BYTES, compute_key_id, matches_seal
+from federation.events.chain import EPOCH_BYTES, compute_key_id, matches_signature
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
@@ -361,22 +361,22 @@ def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _RangeProg
             range_progress is None
             or run.first_sequence != range_progress.next_sequence
             or not run.events
-            or run.seal.sequence != run.first_sequence + len(run.events) - 1
-            or run.seal.sequence > range_progress.declared.last_sequence
+            or run.signature.sequence != run.first_sequence + len(run.events) - 1
+            or run.signature.sequence > range_progress.declared.last_sequence
         ):
             raise InvalidBundle(
                 BundleErrorReason.MANIFEST_MISMATCH, f"the events of stream {stream} do not match the manifest"
             )
-        if range_progress.chain_hash is not None and not matches_seal(range_progress.chain_hash, run):
+        if range_progress.chain_hash is not None and not matches_signature(range_progress.chain_hash, run):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN,
                 f"the hash chain of stream {stream} is broken at event {run.first_sequence}",
             )
-        range_progress.chain_hash = run.seal.chain_hash
-        range_progress.next_sequence = run.seal.sequence + 1
+        range_progress.chain_hash = run.signature.chain_hash
+        range_progress.next_sequence = run.signature.sequence + 1
         if (
-            run.seal.sequence == range_progress.declared.last_sequence
-            and run.seal.chain_hash != range_progress.declared.chain_hash
+            run.signature.sequence == range_progress.declared.last_sequence
+            and run.signature.chain_hash != range_progress.declared.chain_hash
         ):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN, f"the final chain hash of stream {stream} does not match the manifest"

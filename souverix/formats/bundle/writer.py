@@ -264,5 +264,5 @@ def _extend_ranges(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb
         raise ValueError(
             f"stream {stream} is not contiguous: event {run.first_sequence} follows event {stream_range.last_sequence}"
         )
-    stream_range.last_sequence = run.seal.sequence
-    stream_range.chain_hash = run.seal.chain_hash
+    stream_range.last_sequence = run.signature.sequence
+    stream_range.chain_hash = run.signature.chain_hash

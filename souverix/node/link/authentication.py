@@ -45,8 +45,8 @@ class Authenticator:
         closed.
         """
         match frame.WhichOneof("kind"):
-            case "sealed":
-                return self._unseal(frame.sealed)
+            case "authenticated":
+                return self._verify_frame(frame.authenticated)
             # A relay may originate these frames. Copy only the fields that it is allowed to set.
             case "heartbeat_ack":
                 return Response(heartbeat_ack={"ping_ms": frame.heartbeat_ack.ping_ms})
@@ -57,37 +57,39 @@ class Authenticator:
             case kind:
                 raise NotAuthentic(f"received an unauthenticated frame of kind {kind or 'unknown'}")
 
-    def _unseal(self, sealed_frame: nodelink_pb2.SealedFrame) -> Response:
+    def _verify_frame(self, authenticated_frame: nodelink_pb2.AuthenticatedFrame) -> Response:
         """Verifies a frame's signature (first frame) or authentication tag (later frames), and returns its content."""
         if self._tags is None:
-            return self._verify_challenge(sealed_frame)
-        if not hmac.compare_digest(sealed_frame.seal, self._tags.next_tag(sealed_frame.frame)):
+            return self._verify_challenge(authenticated_frame)
+        if not hmac.compare_digest(authenticated_frame.proof, self._tags.next_tag(authenticated_frame.frame)):
             raise NotAuthentic("invalid authentication tag: a frame was forged, modified, dropped or reordered")
-        return _parse_frame(sealed_frame.frame)
+        return _parse_frame(authenticated_frame.frame)
 
-    def _verify_challenge(self, sealed_frame: nodelink_pb2.SealedFrame) -> Response:
-        chain = self._verify_controller_chain(sealed_frame)
-        message = challenge_message(sealed_frame.frame)
-        if not is_signed_by_tls_key(chain.leaf.public_key(), message, sealed_frame.seal):
+    def _verify_challenge(self, authenticated_frame: nodelink_pb2.AuthenticatedFrame) -> Response:
+        chain = self._verify_controller_chain(authenticated_frame)
+        message = challenge_message(authenticated_frame.frame)
+        if not is_signed_by_tls_key(chain.leaf.public_key(), message, authenticated_frame.proof):
             raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
-        frame = _parse_frame(sealed_frame.frame)
+        frame = _parse_frame(authenticated_frame.frame)
         if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:
             raise NotAuthentic("the controller's challenge does not match the hello message that this agent sent")
         if frame.fence.controller != chain.identity.name:
             raise NotAuthentic(f"{chain.identity.principal} presented another controller's fencing token")
         try:
-            self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed_frame.frame)
+            self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, authenticated_frame.frame)
         except ValueError as error:
             raise NotAuthentic("the challenge has no valid X25519 key") from error
         return frame
 
-    def _verify_controller_chain(self, sealed_frame: nodelink_pb2.SealedFrame) -> Chain:
+    def _verify_controller_chain(self, authenticated_frame: nodelink_pb2.AuthenticatedFrame) -> Chain:
         """Verifies that the frame's certificate chain belongs to the node's domain controller, and returns
         the chain.
         """
         credentials = self._credentials
         try:
-            presented_certificates = [parse_der(der) for der in sealed_frame.certificates[: MAX_CHAIN_LENGTH + 1]]
+            presented_certificates = [
+                parse_der(der) for der in authenticated_frame.certificates[: MAX_CHAIN_LENGTH + 1]
+            ]
             # Tolerate a slow local clock: an issued certificate proves that its start time has passed.
             now = max([datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented_certificates)])
             chain = verify_chain(presented_certificates, credentials.roots, now)

@@ -104,8 +104,8 @@ class DialledCall:
 def _is_welcome(frame: Any) -> bool:
     """Returns whether a frame is the controller's welcome message, which completes the handshake.
 
-    With TLS the content is wrapped in a `SealedFrame`. The challenge that precedes the welcome message is the only such
-    frame that contains certificates.
+    With TLS the content is wrapped in an `AuthenticatedFrame`. The challenge that precedes the welcome message is the
+    only such frame that contains certificates.
     """
     kind = frame.WhichOneof("kind")
-    return bool(kind == "welcome" or (kind == "sealed" and not frame.sealed.certificates))
+    return bool(kind == "welcome" or (kind == "authenticated" and not frame.authenticated.certificates))

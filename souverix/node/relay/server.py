@@ -1,4 +1,5 @@
-"""The relay's server for agents, which connect to it like a controller but trust only frames sealed by the controller.
+"""The relay's server for agents, which connect to it like a controller but trust only frames authenticated by the
+controller.
 
 While the controller is reachable, the relay forwards each agent's stream. Otherwise it stores reports from known nodes
 (store and forward). After reconnecting, it delivers a node's stored batch before forwarding that node's stream, unless

@@ -73,8 +73,8 @@ class RelaySessionFull(Exception):
 
 def unwrap_frame(frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
     """Returns the content of a controller frame without authenticating it. Only the node has the key to do so."""
-    if frame.HasField("sealed"):
-        return nodelink_pb2.ConnectResponse.FromString(frame.sealed.frame)
+    if frame.HasField("authenticated"):
+        return nodelink_pb2.ConnectResponse.FromString(frame.authenticated.frame)
     return frame
 
 

@@ -1,4 +1,4 @@
-"""A controller rebuilds its state when a stream seal invalidates events that it has already applied."""
+"""A controller rebuilds its state when a stream revocation invalidates events that it has already applied."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from controller.replica.replica import Replica
 from federation.events import aspects
-from federation.events.aspects import STREAM_SEALED
+from federation.events.aspects import STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.rules.restrictions import KnownInvalidations
 from federation.state.state import FederationState
@@ -54,17 +54,17 @@ def declare(proposal: Proposal, zone: MemoryController) -> None:
     declare_domain(partial(proposal.write, principal="x"), declaration, term, proposal.wall_ms)
 
 
-def seal(proposal: Proposal, zone: MemoryController) -> str:
-    sealed = build_revocation(proposal.state, zone.name, ZONE, {}, "taken over")
-    proposal.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, sealed, principal="x")
-    return "sealed"
+def revoke(proposal: Proposal, zone: MemoryController) -> str:
+    revocation = build_revocation(proposal.state, zone.name, ZONE, {}, "taken over")
+    proposal.write(ZONE, f"controllers/{zone.name}", STREAM_REVOKED, revocation, principal="x")
+    return "revoked"
 
 
 def is_leader_of_root(replica: Replica) -> bool:
     return replica.is_leader and "global" in replica.state.authority.records
 
 
-async def test_seal_request_succeeds_and_the_rebuilt_state_omits_invalidated_events(
+async def test_revocation_request_succeeds_and_the_rebuilt_state_omits_invalidated_events(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     config = load_config(laid_out.config_path("global"))
@@ -83,14 +83,14 @@ async def test_seal_request_succeeds_and_the_rebuilt_state_omits_invalidated_eve
             [run] = [r for r in zone.commits[-1].runs if r.stream.controller == zone.name]
             await journal.submit(lambda p: p.receive(zone.name, run))
             assert replica.state.winner(POLICY) is not None
-            answers.append((await journal.submit(lambda p: seal(p, zone))).value)
+            answers.append((await journal.submit(lambda p: revoke(p, zone))).value)
             await asyncio.Event().wait()
     except RebuildRequired as outdated:
         known_invalidations = outdated.known_invalidations
         task = asyncio.current_task()
         assert task is not None
         task.uncancel()
-    assert answers == ["sealed"]
+    assert answers == ["revoked"]
     assert known_invalidations is not None
 
     async with run_replica(config, known_invalidations) as replica:

@@ -57,11 +57,11 @@ def test_peer_that_is_not_a_child_is_disconnected(
 
 
 def _break_chain(run: event_pb2.Run) -> None:
-    run.seal.chain_hash = bytes(32)
+    run.signature.chain_hash = bytes(32)
 
 
 def _break_signature(run: event_pb2.Run) -> None:
-    run.seal.signature = bytes(64)
+    run.signature.value = bytes(64)
 
 
 def _change_event(run: event_pb2.Run) -> None:
@@ -78,7 +78,7 @@ def _leave_out_events(run: event_pb2.Run) -> None:
 
 def _skip_ahead(run: event_pb2.Run) -> None:
     run.first_sequence += 5
-    run.seal.sequence += 5
+    run.signature.sequence += 5
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def _skip_ahead(run: event_pb2.Run) -> None:
     [
         (_break_chain, "ack"),
         (_break_signature, "ack"),
-        # Under a good seal: damaged on the way, or of a log that was set back. Both sides look again.
+        # Under a good signature: damaged on the way, or of a log that was set back. Both sides look again.
         (_change_event, "goodbye"),
         (_garble_event, "goodbye"),
         (_leave_out_events, "goodbye"),

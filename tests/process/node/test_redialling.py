@@ -119,8 +119,8 @@ async def test_stream_cancelled_for_renewal_is_reopened_immediately(node: Node) 
 
 async def test_signed_welcome_cancels_slower_connection_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)
-    challenge = Response(sealed={"certificates": [b"chain"]})
-    welcome = Response(sealed={"frame": WELCOME.SerializeToString()})
+    challenge = Response(authenticated={"certificates": [b"chain"]})
+    welcome = Response(authenticated={"frame": WELCOME.SerializeToString()})
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(Replica(challenge, welcome).serving())
         slow = await stack.enter_async_context(TcpProxy("127.0.0.1", leader.port))

@@ -21,11 +21,11 @@ def zones_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runs]:
 
 def test_hostile_runs_do_no_harm(zones_runs: Runs) -> None:
     attacked = attack("run", zones_runs, SEED, 300)
-    assert {"CHAIN_MISMATCH", "SEAL_INVALID", "OWN_STREAM_AHEAD"} <= set(attacked.outcomes)
+    assert {"CHAIN_MISMATCH", "BATCH_SIGNATURE_INVALID", "OWN_STREAM_AHEAD"} <= set(attacked.outcomes)
 
 
 def test_skipped_signature_check_is_detected(zones_runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(KeyRing, "is_seal_valid", lambda *_: True)
+    monkeypatch.setattr(KeyRing, "is_signature_valid", lambda *_: True)
     with pytest.raises(Harmed, match="taken for genuine"):
         attack("run", zones_runs, SEED, 300)
 

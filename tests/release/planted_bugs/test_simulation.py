@@ -42,7 +42,7 @@ FIRST_SEEDS = {
     "pruned-at-once": 4,
     "pruned-runs-unverified": 7,
     "refused-takes-place": 84,
-    "seals-unverified": 24,
+    "signatures-unverified": 24,
     "slots-never-freed": 27,
     "source-writes-on": 18,
     "steps-stay-behind": 30,

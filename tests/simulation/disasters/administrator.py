@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from controller.fleet import recovery
-from federation.events.aspects import RETIREMENT, REVOCATION, STREAM_SEALED
+from federation.events.aspects import RETIREMENT, REVOCATION, STREAM_REVOKED
 from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
 from federation.state.retirement import retirement_key
@@ -60,9 +60,9 @@ class Withdrawal:
         """Returns whether a state enforces this decision."""
         if self.key.aspect == RETIREMENT:
             return self.zone.domain in state.authority.retired
-        if self.key.aspect == STREAM_SEALED:
-            sealed = state.validity.restrictions.revoked_incarnation(self.zone.name)
-            return bool(sealed >= self.write.body().incarnation)
+        if self.key.aspect == STREAM_REVOKED:
+            revoked = state.validity.restrictions.revoked_incarnation(self.zone.name)
+            return bool(revoked >= self.write.body().incarnation)
         return bool(state.siblings(self.key))
 
     def is_undone(self, state: FederationState) -> bool:
@@ -130,7 +130,7 @@ class Administrator:
                 if zone in undone | self._fleet.stolen and zone.domain in members:
                     self._retire(proposal, zone)
                     if self._world.happens(0.5):
-                        self._seal(proposal, zone, restored)
+                        self._write_revocation(proposal, zone, restored)
             self._world.trace("the membership is confirmed")
             confirm_membership(proposal)
             self.reviewed, self.reviewed_incarnation = members, proposal.identity.incarnation
@@ -139,7 +139,7 @@ class Administrator:
 
     def admit(self, zone: Controller) -> None:
         """Admits a zone that the victim does not know, unless it was revoked or has no grant to present."""
-        if any(each.zone is zone and each.key.aspect == STREAM_SEALED for each in self.withdrawals):
+        if any(each.zone is zone and each.key.aspect == STREAM_REVOKED for each in self.withdrawals):
             self._fleet.stolen.add(zone)
             return
         victim, child = self._fleet.victim, leader_of(zone)
@@ -171,7 +171,7 @@ class Administrator:
         state, subject = proposal.state, f"controllers/{zone.name}"
         is_recovering = recovery.is_recovering(state, proposal.identity)
         revocation = decide_revocation(state, zone.name, zone.domain, reason_for(zone), is_recovering=is_recovering)
-        proposal.write(zone.domain, subject, STREAM_SEALED, revocation, principal=PRINCIPAL)
+        proposal.write(zone.domain, subject, STREAM_REVOKED, revocation, principal=PRINCIPAL)
         if self._world.happens(0.5):
             grant_key(proposal, zone, is_replacement=True)
 
@@ -180,12 +180,12 @@ class Administrator:
         spec = revocation_pb2.RevocationSpec(reason=reason_for(zone))
         proposal.write(zone.domain, subject, REVOCATION, spec, principal=PRINCIPAL)
 
-    def _seal(self, proposal: Proposal, zone: Controller, valid: dict[StreamId, Position]) -> None:
+    def _write_revocation(self, proposal: Proposal, zone: Controller, valid: dict[StreamId, Position]) -> None:
         streams = streams_in_subtree(proposal.state, zone.name, zone.domain)
         positions = {stream: valid[stream] for stream in streams if stream in valid}
-        seal = build_revocation(proposal.state, zone.name, zone.domain, positions, reason_for(zone))
+        revocation = build_revocation(proposal.state, zone.name, zone.domain, positions, reason_for(zone))
         subject = f"controllers/{zone.name}"
-        proposal.write(zone.domain, subject, STREAM_SEALED, seal, principal=PRINCIPAL)
+        proposal.write(zone.domain, subject, STREAM_REVOKED, revocation, principal=PRINCIPAL)
 
     def _submit(self, at: Controller, draft: Callable[[Proposal], None]) -> None:
         """Submits a command, and remembers its withdrawals of trust once it is acknowledged."""
@@ -196,14 +196,14 @@ class Administrator:
             return [
                 Withdrawal(self._fleet.controller_of_domain[key.domain], key, proposal.siblings(key)[-1])
                 for key in proposal.replaced_since(mark)
-                if key.aspect in (RETIREMENT, STREAM_SEALED, REVOCATION)
+                if key.aspect in (RETIREMENT, STREAM_REVOKED, REVOCATION)
             ]
 
         def remember(withdrawals: list[Withdrawal] | None, error: Exception | None) -> None:
             for each in withdrawals or ():
                 self._world.trace(f"{at.name} writes a {each.key.aspect} for {each.zone.name}")
                 self._figures.retirements += each.key.aspect == RETIREMENT
-                self._figures.expulsions += each.key.aspect == STREAM_SEALED
+                self._figures.expulsions += each.key.aspect == STREAM_REVOKED
                 self.withdrawals.append(each)
 
         if at.leader is not None:

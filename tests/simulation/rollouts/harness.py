@@ -70,7 +70,7 @@ class Rollouts:
         """Whether a restore or a revocation may have removed committed events."""
         history = self.fleet.history
         # A controller can crash before it acknowledges a revocation, so the figures may not include it.
-        return history.figures.restores > 0 or any(key.aspect == "stream_sealed" for key in history.by_key)
+        return history.figures.restores > 0 or any(key.aspect == "stream_revoked" for key in history.by_key)
 
     def replica(self, domain: str = ROOT) -> Replica:
         """Returns the leader of a domain's controller, which must have one."""

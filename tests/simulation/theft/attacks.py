@@ -138,12 +138,12 @@ class Thief:
         name, domain = target.name, target.domain
         if self._world.happens(0.3):
             revocation = decide_revocation(proposal.state, name, domain, "by the thief", is_recovering=False)
-            self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation)
+            self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_REVOKED), revocation)
         elif self._world.happens(0.5):
-            revocation = records_pb2.StreamSealed(
+            revocation = records_pb2.StreamRevocation(
                 controller=name, domain=domain, incarnation=LAST_INCARNATION, reason="by the thief"
             )
-            self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation)
+            self._write(proposal, Key(domain, f"controllers/{name}", aspects.STREAM_REVOKED), revocation)
         else:
             retirement = authority_pb2.Retirement(domain=domain, reason="by the thief")
             self._write(proposal, Key(domain, f"domains/{domain}", aspects.RETIREMENT), retirement)

@@ -238,7 +238,7 @@ class _Story:
         move_node(proposal, MOVED_NODE, domain, self._node_home, principal=PRINCIPAL)
 
     def _is_revoked(self, state: FederationState) -> bool:
-        key = Key(self._victim.domain, f"controllers/{self._victim.name}", aspects.STREAM_SEALED)
+        key = Key(self._victim.domain, f"controllers/{self._victim.name}", aspects.STREAM_REVOKED)
         return bool(state.siblings(key))
 
     def _revoke(self, proposal: Proposal) -> None:
@@ -261,7 +261,7 @@ class _Story:
                 for at in self._list_path(author)
                 for commit in (*at.log.commits, *at.log.complete)
             )
-        proposal.write(domain, f"controllers/{name}", aspects.STREAM_SEALED, revocation, principal=PRINCIPAL)
+        proposal.write(domain, f"controllers/{name}", aspects.STREAM_REVOKED, revocation, principal=PRINCIPAL)
 
     def _admit_replacement(self, proposal: Proposal) -> None:
         name, domain, key = self._victim.name, self._victim.domain, self._new_key.public_key
@@ -291,7 +291,7 @@ class _Story:
         while is_genesis_pending(replica.state, genesis):
             write_genesis_step(proposal := replica.proposal(), genesis)
             replica.commit_now(proposal)
-        revocation = aspects.STREAM_SEALED.require(replica.state, root.domain, f"controllers/{root.name}")
+        revocation = aspects.STREAM_REVOKED.require(replica.state, root.domain, f"controllers/{root.name}")
         self._record.kept[revocation.reason] = set()
         replica.crash()
 

@@ -77,7 +77,7 @@ class TheftObserver:
                 raise InvariantViolated("I41", f"{effect}, outside the stolen subtree")
             if write.principal in self._stored_late:
                 raise InvariantViolated("I40", f"{effect}, which arrived after the revocation")
-        elif write.aspect == "stream_sealed":
+        elif write.aspect == "stream_revoked":
             kept = self._record.kept.get(write.body().reason)
             if kept is not None and not write.body().positions_only:
                 self._kept = kept if self._kept is None else self._kept & kept

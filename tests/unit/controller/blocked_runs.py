@@ -9,7 +9,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import RUN_DECISION
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, records_pb2
@@ -35,7 +35,7 @@ def build_run(signer: Ed25519Signer, hlc: int) -> event_pb2.Run:
         stream=stream_to_message(ZONE_STREAM),
         first_sequence=1,
         events=events,
-        seal=seal(signer, ZONE_STREAM, 1, extend_chain(chain_start(ZONE_STREAM), events)),
+        signature=sign_chain(signer, ZONE_STREAM, 1, extend_chain(chain_start(ZONE_STREAM), events)),
     )
 
 
@@ -45,7 +45,7 @@ async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event
     signer = Ed25519Signer.generate()
     await root.declare("zone", "global", "zone-control", master="zone-control", signer=Ed25519Signer.generate())
     run = build_run(signer, hlc=1)
-    run.seal.signature = bytes(64)
+    run.signature.value = bytes(64)
     await root.submit(lambda proposal: proposal.receive("zone-control", run))
     if request.param == "quarantined":
         await root.declare("zone", "global", "zone-control", master="zone-control", signer=signer)
@@ -62,7 +62,7 @@ async def decide(root: Controller, run: event_pb2.Run, decision: controller_pb2.
         lane=run.stream.lane,
         first_sequence=1,
         last_sequence=1,
-        chain_hash=run.seal.chain_hash,
+        chain_hash=run.signature.chain_hash,
         decision=decision,
         reason="reviewed",
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.federation_fixture import ROOT, MemoryController, root_controller
-from tests.unit.federation.sealed_tree import Tree
+from tests.unit.federation.revoked_tree import Tree
 
 
 @pytest.fixture

@@ -151,7 +151,7 @@ class Side:
         self.results += results
         for run, result in zip(effect.runs, results, strict=True):
             if result is ReceiveResult.KEY_AWAITED:
-                self.session.await_key(run.seal.key_id)
+                self.session.await_key(run.signature.key_id)
         streams = [stream_from_message(run.stream) for run in effect.runs]
         self.carry_out(self.session.on_ingested(streams, effect.size, self.now_ms))
         self.wake()

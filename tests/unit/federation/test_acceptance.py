@@ -14,8 +14,8 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
 
-#: Of runs whose seal does not matter.
-SEAL = event_pb2.Seal()
+#: Of runs whose signature does not matter.
+SIGNATURE = event_pb2.BatchSignature()
 
 
 def pending(reason: str) -> str:
@@ -41,13 +41,13 @@ class Judge:
     def run(self, run: event_pb2.Run, *, verified: bool = False) -> str:
         stream = stream_from_message(run.stream)
         first = self.decoder.decode(stream, run.first_sequence, run.events[0])
-        return check_run(stream, run.seal, first, self.keys, self.table, verified=verified)
+        return check_run(stream, run.signature, first, self.keys, self.table, verified=verified)
 
     def event(self, run: event_pb2.Run) -> str:
         stream = stream_from_message(run.stream)
         write = self.decoder.decode(stream, run.first_sequence, run.events[0])
         assert write is not None
-        return check_event(stream, write, run.seal, self.keys, self.table)
+        return check_event(stream, write, run.signature, self.keys, self.table)
 
 
 @pytest.fixture
@@ -113,12 +113,12 @@ def test_run_waits_until_its_key_is_known(root: MemoryController, region: Memory
     assert Judge(root).run(last_run(region)) == ""
 
 
-def test_run_with_a_forged_seal_is_quarantined(root: MemoryController, region: MemoryController) -> None:
+def test_run_with_a_forged_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(last_run(region))
-    forged.seal.signature = bytes(64)
-    assert Judge(root).run(forged) == refused("SEAL_INVALID")
+    forged.signature.value = bytes(64)
+    assert Judge(root).run(forged) == refused("BATCH_SIGNATURE_INVALID")
 
 
 def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> None:
@@ -253,7 +253,7 @@ def test_event_under_a_known_term_is_accepted(
     root: MemoryController, region: MemoryController, term: tuple[int, ...]
 ) -> None:
     stream, write = policy_with_term(term)
-    assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
+    assert check_event(stream, write, SIGNATURE, root.state.keys, root.state.authority) == ""
 
 
 def test_event_under_a_term_whose_record_lost_a_conflict_is_accepted(
@@ -266,7 +266,7 @@ def test_event_under_a_term_whose_record_lost_a_conflict_is_accepted(
     lost.term = 2
     root.state.authority.observe_term(lost)
     assert root.state.authority.get_term("region-a") == (1, 1)
-    assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
+    assert check_event(stream, write, SIGNATURE, root.state.keys, root.state.authority) == ""
 
 
 @pytest.mark.parametrize("term", [(1, 2), (2, 1), (1, 1, 1)])
@@ -274,7 +274,7 @@ def test_ordinary_write_under_an_unknown_term_is_accepted_and_ranks_lowest(
     root: MemoryController, region: MemoryController, term: tuple[int, ...]
 ) -> None:
     stream, write = policy_with_term(term)
-    verdict = check_event(stream, write, SEAL, root.state.keys, root.state.authority)
+    verdict = check_event(stream, write, SIGNATURE, root.state.keys, root.state.authority)
     assert verdict == ""
     assert root.state.authority.rank_term("region-a", write) == ()
 
@@ -325,5 +325,5 @@ def test_timestamp_cap_without_a_valid_lane_is_harmless(
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     write = root.state.decoder.decode(stream, 9, body.SerializeToString())
     assert write is not None
-    verdict = check_event(stream, write, SEAL, root.state.keys, root.state.authority)
+    verdict = check_event(stream, write, SIGNATURE, root.state.keys, root.state.authority)
     assert verdict == refused("LANE_UNKNOWN")

@@ -156,7 +156,7 @@ def test_different_events_with_the_same_sequence_numbers_indicate_a_rollback(
     take_in(root, region.name, runs)
     run = event_pb2.Run()
     run.CopyFrom(runs[-1])
-    run.seal.chain_hash = bytes(32)
+    run.signature.chain_hash = bytes(32)
     assert BundleChecker(down(root)).classify(run) is RunStatus.ROLLBACK
 
 
@@ -171,12 +171,14 @@ def test_run_that_does_not_extend_the_stored_chain_indicates_a_rollback(
     assert BundleChecker(down(root)).classify(changed) is RunStatus.ROLLBACK
 
 
-def test_seal_that_does_not_match_its_known_key_is_forged(root: MemoryController, region: MemoryController) -> None:
+def test_signature_that_does_not_match_its_known_key_is_forged(
+    root: MemoryController, region: MemoryController
+) -> None:
     region.write_policy("region-a", "first")
     [run] = own_runs(region)
     changed = event_pb2.Run()
     changed.CopyFrom(run)
-    changed.seal.signature = bytes(64)
+    changed.signature.value = bytes(64)
     assert BundleChecker(down(root)).classify(changed) is RunStatus.FORGED
 
 
@@ -233,11 +235,11 @@ def test_second_pass_reuses_verification_results(
     again = followed(root, runs).second_pass()
 
     def refuse(*_: object) -> bool:
-        raise AssertionError("a chain or a seal was computed again")
+        raise AssertionError("a chain or a signature was computed again")
 
-    monkeypatch.setattr("federation.writes.run_verification.matches_seal", refuse)
+    monkeypatch.setattr("federation.writes.run_verification.matches_signature", refuse)
     monkeypatch.setattr(root.state.keys.verifier, "verify", refuse)
-    new = [run for run in runs if run.seal.sequence > held_of(root, run)]
+    new = [run for run in runs if run.signature.sequence > held_of(root, run)]
     assert len(new) >= 5
     for run in new:
         found = again.verify_run(run)
@@ -265,18 +267,18 @@ def test_second_pass_does_not_preverify_runs_that_overlap_stored_events(
     assert [again.verify_run(run) for run in overlapping] == [None] * len(overlapping)
 
 
-def test_seal_whose_key_arrives_between_passes_is_verified_on_receipt(
+def test_signature_whose_key_arrives_between_passes_is_verified_on_receipt(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
     [forged] = own_runs(region)
-    forged.seal.signature = bytes(64)
+    forged.signature.value = bytes(64)
     observer = MemoryController("observer", "region-a", root.root_signer)
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
     assert follower.classify(forged) is RunStatus.NEW
     observer.receive_from(root)
     found = follower.second_pass().verify_run(forged)
     assert found is not None
-    assert not found.is_seal_valid
+    assert not found.is_signature_valid
     result = observer.submit(lambda p: p.receive(root.name, forged, found))
     assert result is ReceiveResult.QUARANTINED

@@ -5,7 +5,7 @@ import hashlib
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.chain import chain_start, compute_key_id, extend_chain, seal, seal_message
+from federation.events.chain import chain_start, compute_key_id, extend_chain, sign_chain, signature_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.trust.keys import Ed25519Verifier
 
@@ -37,14 +37,14 @@ def test_chain_may_be_extended_in_parts() -> None:
     )
 
 
-def test_seal_is_valid_only_for_its_stream_sequence_and_hash() -> None:
+def test_signature_is_valid_only_for_its_stream_sequence_and_hash() -> None:
     signer, verifier = Ed25519Signer.generate(), Ed25519Verifier()
     chain_hash = extend_chain(chain_start(STREAM), [b"one"])
-    made = seal(signer, STREAM, 1, chain_hash)
+    made = sign_chain(signer, STREAM, 1, chain_hash)
 
     def is_good(stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
-        message = seal_message(stream, sequence, chain_hash)
-        return verifier.verify(signer.public_key, message, made.signature)
+        message = signature_message(stream, sequence, chain_hash)
+        return verifier.verify(signer.public_key, message, made.value)
 
     assert (made.key_id, made.sequence) == (compute_key_id(signer.public_key), 1)
     assert is_good(STREAM, 1, chain_hash)

@@ -94,7 +94,7 @@ def test_pending_and_rejected_runs_are_preserved() -> None:
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(region.commits[-1].runs[-1])
-    forged.seal.signature = bytes(64)
+    forged.signature.value = bytes(64)
     assert receive(forged) is ReceiveResult.QUARANTINED
     store.store()
     restored = store.restored(fresh_of(stranger))

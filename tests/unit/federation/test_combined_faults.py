@@ -7,7 +7,7 @@ import pytest
 from controller.fleet import recovery
 from controller.pki.signing import Ed25519Signer
 from federation.errors import SigningKeyNotActive
-from federation.events.aspects import ACTUAL_STATE, POLICY, STREAM_SEALED
+from federation.events.aspects import ACTUAL_STATE, POLICY, STREAM_REVOKED
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
@@ -21,7 +21,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, read_on
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.revoked_tree import ZONE, Tree
 
 
 def scope_of(at: MemoryController, role: PeerRole, peer: MemoryController) -> LinkScope:
@@ -67,7 +67,7 @@ def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_o
     zone.write_policy(ZONE, "v1")
     stream = StreamId(ZONE, zone.identity.origin, Lane.CONTROL)
     deferred = decide_revocation(region.state, zone.name, ZONE, "stolen", is_recovering=True)
-    region.submit(lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, deferred, principal="x"))
+    region.submit(lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_REVOKED, deferred, principal="x"))
     tracker = DivergenceTracker(scope_of(region, PeerRole.CHILD, zone))
     tracker.record_position(stream, sync_pb2.StreamPosition(sequence=zone.state.received(stream)))
     assert not tracker.needs_new_comparison(tree_changed=True)

@@ -10,8 +10,8 @@ import pytest
 
 from controller.fleet import log_rollback, recovery
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import EXISTENCE, KEY_GRANT, STREAM_SEALED
-from federation.events.chain import build_sealed_runs, chain_start
+from federation.events.aspects import EXISTENCE, KEY_GRANT, STREAM_REVOKED
+from federation.events.chain import build_signed_runs, chain_start
 from federation.events.identifiers import Dot, Origin
 from federation.events.incarnations import LAST_INCARNATION, get_generation
 from federation.events.merge import context_after
@@ -21,11 +21,11 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend_preempted
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key
-from souverix.internal.v1.records_pb2 import Existence, LogRolledBack, StreamSealed
+from souverix.internal.v1.records_pb2 import Existence, LogRolledBack, StreamRevocation
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, taken, version
+from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, taken, version
 
 HOUR_MS = 3_600_000
 
@@ -47,7 +47,7 @@ def replace(parent: MemoryController, child: MemoryController, *, is_recovering:
         state, subject = proposal.state, f"controllers/{name}"
         revocation = decide_revocation(state, name, domain, "stolen", is_recovering=is_recovering)
         grant = build_key_grant(state, name, domain, key.public_key, parent.now_ms, is_replacement=True)
-        proposal.write(domain, subject, STREAM_SEALED, revocation, principal="user:test")
+        proposal.write(domain, subject, STREAM_REVOKED, revocation, principal="user:test")
         proposal.write(domain, subject, KEY_GRANT, grant, principal="user:test")
 
     parent.submit(decide)
@@ -270,7 +270,7 @@ def test_a_run_beyond_the_granted_generation_is_not_stored(tree: Tree, incarnati
     zone, write = tree.zone, tree.zone.write_policy(ZONE, "forged")
     stream = stream_of(zone)._replace(origin=Origin(zone.name, incarnation))
     signer = zone.signer if is_key_known else Ed25519Signer.generate()
-    [(run, _)] = build_sealed_runs(signer, stream, chain_start(stream), [write], b"")
+    [(run, _)] = build_signed_runs(signer, stream, chain_start(stream), [write], b"")
 
     assert taken(tree.region, run, zone.name) is ReceiveResult.QUARANTINED
     assert not is_revoked(tree.region, zone, replace(tree.region, zone))
@@ -290,8 +290,8 @@ def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: Tree, record: str) 
         grant.first_incarnation = get_generation(LAST_INCARNATION)
         region.submit(lambda p: p.write(ZONE, subject, KEY_GRANT, grant, principal=""))
     else:
-        sealed = StreamSealed(controller=name, domain=ZONE, incarnation=LAST_INCARNATION)
-        region.submit(lambda p: p.write(ZONE, subject, STREAM_SEALED, sealed, principal=""))
+        revocation = StreamRevocation(controller=name, domain=ZONE, incarnation=LAST_INCARNATION)
+        region.submit(lambda p: p.write(ZONE, subject, STREAM_REVOKED, revocation, principal=""))
 
     tree.root.receive_from(region)
 
@@ -301,8 +301,8 @@ def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: Tree, record: str) 
 
 def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: Tree) -> None:
     name = controller_below(tree.root, "sibling-control", "sibling").name
-    sealed = StreamSealed(controller=name, domain=ZONE, incarnation="e")
-    tree.region.submit(lambda p: p.write(ZONE, f"controllers/{name}", STREAM_SEALED, sealed, principal=""))
+    revocation = StreamRevocation(controller=name, domain=ZONE, incarnation="e")
+    tree.region.submit(lambda p: p.write(ZONE, f"controllers/{name}", STREAM_REVOKED, revocation, principal=""))
 
     tree.root.receive_from(tree.region)
 

@@ -18,7 +18,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.node_pb2 import DesiredState
 from tests.federation_fixture import MemoryController
 from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, records
+from tests.unit.federation.revoked_tree import ZONE, Tree, records
 
 KEY = Key(ZONE, "nodes/n1", DESIRED_STATE)
 

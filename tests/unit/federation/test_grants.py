@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from federation.events.chain import seal
+from federation.events.chain import sign_chain
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
@@ -53,7 +53,7 @@ def test_a_grant_takes_effect_only_when_admitted(root: MemoryController, zone: M
         (lambda grant: grant.ClearField("runs"), "does not declare"),
         (lambda grant: grant.runs[0].ClearField("events"), "malformed"),
         (lambda grant: grant.runs[0].events.reverse(), "not signed"),
-        (lambda grant: grant.runs[0].seal.ClearField("signature"), "not signed"),
+        (lambda grant: grant.runs[0].signature.ClearField("signature"), "not signed"),
         (lambda grant: setattr(grant.runs[0].stream, "domain", "other"), "not signed"),
         (lambda grant: grant.runs.append(grant.runs[0]), "not signed"),
         (lambda grant: grant.runs.extend([grant.runs[0]] * grants.MAX_GRANT_RUNS), "exceeds"),
@@ -71,7 +71,7 @@ def test_corrupt_grant_is_rejected(
 
 def test_the_events_of_an_unsigned_grant_are_not_decoded(root: MemoryController, zone: MemoryController) -> None:
     grant = grant_of(zone, root)
-    grant.runs[0].seal.ClearField("signature")
+    grant.runs[0].signature.ClearField("signature")
     with mock.patch.object(EventDecoder, "decode_run") as decode, pytest.raises(GrantRejected):
         verify_grant(root.state, ROOT, grant)
     decode.assert_not_called()
@@ -90,7 +90,7 @@ def test_a_grant_signed_with_a_replaced_key_is_rejected(root: MemoryController) 
     grant = grant_of(controller_below(root, "zone-control", "zone"), root)
     [run] = grant.runs
     stream = stream_from_message(run.stream)
-    run.seal.CopyFrom(seal(stolen, stream, run.seal.sequence, run.seal.chain_hash))
+    run.signature.CopyFrom(sign_chain(stolen, stream, run.signature.sequence, run.signature.chain_hash))
     with pytest.raises(GrantRejected, match=r"not signed.*join with a new token"):
         verify_grant(root.state, ROOT, grant)
 

@@ -21,7 +21,10 @@ def inbox_of(role: PeerRole = PeerRole.PARENT) -> Inbox:
 
 def run(stream: StreamId) -> event_pb2.Run:
     return event_pb2.Run(
-        stream=stream_to_message(stream), first_sequence=4, events=[b"one", b"two"], seal=event_pb2.Seal(sequence=5)
+        stream=stream_to_message(stream),
+        first_sequence=4,
+        events=[b"one", b"two"],
+        signature=event_pb2.BatchSignature(sequence=5),
     )
 
 
@@ -31,7 +34,7 @@ def test_runs_are_returned_with_their_streams() -> None:
     [(stream, taken)] = inbox.parse_runs(runs)
     assert stream == OTHER
     assert taken.stream == stream_to_message(OTHER)
-    assert (taken.first_sequence, list(taken.events), taken.seal.sequence) == (4, [b"one", b"two"], 5)
+    assert (taken.first_sequence, list(taken.events), taken.signature.sequence) == (4, [b"one", b"two"], 5)
 
 
 def test_stream_with_an_invalid_name_is_rejected() -> None:

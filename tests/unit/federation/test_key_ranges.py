@@ -11,7 +11,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.errors import SigningKeyNotActive, WrongState
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_RETIREMENT
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
@@ -56,7 +56,7 @@ def own_runs(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list[ev
 def forged(
     controller: MemoryController, signer: Ed25519Signer, version: str, first: int | None = None
 ) -> event_pb2.Run:
-    """A run that follows a controller's control stream of its domain, sealed by a key of the forger's choice."""
+    """A run that follows a controller's control stream of its domain, signed by a key of the forger's choice."""
     stream = StreamId(controller.identity.domain, controller.identity.origin, Lane.CONTROL)
     at = controller.state.received(stream) if first is None else first - 1
     follows = controller.state.chain_hash(stream) if first is None else chain_start(stream)
@@ -67,7 +67,7 @@ def forged(
         stream=own_runs(controller)[0].stream,
         first_sequence=at + 1,
         events=[event],
-        seal=seal(signer, stream, at + 1, extend_chain(follows, [event])),
+        signature=sign_chain(signer, stream, at + 1, extend_chain(follows, [event])),
     )
 
 
@@ -87,7 +87,7 @@ def test_events_signed_with_the_new_key_are_accepted(root: MemoryController, reg
     root.receive_from(region)
 
     assert version(root) == "v2"
-    assert {run.seal.key_id for run in own_runs(region)} == {old, region.signer.key_id}
+    assert {run.signature.key_id for run in own_runs(region)} == {old, region.signer.key_id}
     assert not any(held.waiting for held in root.state.streams.values())
     assert contents(root.replayed()) == contents(root.state)
 
@@ -158,7 +158,7 @@ def test_events_beyond_a_keys_range_are_undone_once_the_range_is_known(
         ),
         first_sequence=1,
         events=[event],
-        seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
+        signature=sign_chain(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
     root.receive("a peer", forgery)
     key = Key("region-a", "nodes/n1", DESIRED_STATE)
@@ -263,11 +263,11 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     run = forged(root, root.signer, "forged")
     root.change_key()
     stream, common = stream_from_message(run.stream), run.first_sequence - 1
-    claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+    claimed = PeerPosition(stream, run.signature.sequence, run.signature.chain_hash)
 
     search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
-    read_on(search, root.read, sync_pb2.ForkFound(seals=[run.seal]))
+    read_on(search, root.read, sync_pb2.ForkFound(signatures=[run.signature]))
     fork = sync_pb2.StreamPosition(sequence=common)
     result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
@@ -312,8 +312,8 @@ def test_an_operator_can_accept_a_retirement_whose_grant_is_lost(
         incarnation="1",
         lane=last.stream.lane,
         first_sequence=1,
-        last_sequence=last.seal.sequence,
-        chain_hash=last.seal.chain_hash,
+        last_sequence=last.signature.sequence,
+        chain_hash=last.signature.chain_hash,
         decision="BATCH_DECISION_ACCEPT",
     )
     root.submit(lambda p: p.write("region-a", "runs/1", aspects.RUN_DECISION, decision, principal="x"))
@@ -356,7 +356,7 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     run = forged(region, region.signer, "forged", first=1)
     run.stream.domain, run.stream.incarnation = domain, "1-1"
     stream = stream_from_message(run.stream)
-    run.seal.CopyFrom(seal(region.signer, stream, 1, extend_chain(chain_start(stream), run.events)))
+    run.signature.CopyFrom(sign_chain(region.signer, stream, 1, extend_chain(chain_start(stream), run.events)))
     region.start_incarnation("1-2")
     region.change_key(root)
     region.now_ms += RETURN_PERIOD_MS
@@ -395,7 +395,7 @@ def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(
     root.receive_from(region)
     last = own_runs(region)[-1]
 
-    root.expel(region.name, {stream_from_message(last.stream): (last.seal.sequence, bytes(32))})
+    root.expel(region.name, {stream_from_message(last.stream): (last.signature.sequence, bytes(32))})
 
     assert root.replayed().winner(POLICY) is None
 

@@ -11,7 +11,7 @@ from federation.sync.fork_search import answer_find_fork, answer_show_run, resol
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1.node_pb2 import ActualState
 from tests.federation_fixture import MemoryController, read_on
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.revoked_tree import ZONE, Tree
 
 
 def hold_report(zone: MemoryController) -> event_pb2.Run:
@@ -19,7 +19,7 @@ def hold_report(zone: MemoryController) -> event_pb2.Run:
     return zone.commits[-1].runs[0]
 
 
-def test_a_peer_cannot_request_events_or_seals() -> None:
+def test_a_peer_cannot_request_events_or_signatures() -> None:
     zone = Tree().zone
     stream = hold_report(zone).stream
 

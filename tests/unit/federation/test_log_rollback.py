@@ -28,8 +28,8 @@ def stream_of(controller: MemoryController, incarnation: str = "1") -> StreamId:
     return StreamId(controller.identity.domain, origin, Lane.CONTROL)
 
 
-def kept_sequences(truncations: dict[StreamId, event_pb2.Seal]) -> dict[StreamId, int]:
-    return {stream: seal.sequence for stream, seal in truncations.items()}
+def kept_sequences(truncations: dict[StreamId, event_pb2.BatchSignature]) -> dict[StreamId, int]:
+    return {stream: signature.sequence for stream, signature in truncations.items()}
 
 
 def forget(controller: MemoryController, *written: str) -> int:
@@ -181,7 +181,7 @@ def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
     _, above = connected(zone, region)
     assert above.comparison is not None
     assert (above.comparison.local_truncations, above.comparison.peer_truncations) == ({}, {stream: fork})
-    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal(sequence=fork)}, region.name))
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature(sequence=fork)}, region.name))
     connected(zone, region)
     connected(region, root)
     connected(zone, region)
@@ -256,14 +256,14 @@ def test_child_must_prove_events_that_it_claims_the_parent_lost(
     claimed = PeerPosition(stream, root.state.received(stream) + 5, b"x" * 32)
     search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
     assert isinstance(read_on(search, root.read), sync_pb2.FindFork)
-    forged = event_pb2.Seal(
+    forged = event_pb2.BatchSignature(
         sequence=claimed.sequence,
         chain_hash=claimed.chain_hash,
         key_id=root.signer.key_id,
-        signature=region.signer.sign(b"anything"),
+        value=region.signer.sign(b"anything"),
     )
     with pytest.raises(PeerError, match="was not signed by this controller"):
-        read_on(search, root.read, sync_pb2.ForkFound(seals=[forged]))
+        read_on(search, root.read, sync_pb2.ForkFound(signatures=[forged]))
 
 
 def test_parent_cannot_truncate_streams_written_downstream(root: MemoryController, region: MemoryController) -> None:
@@ -406,11 +406,11 @@ def test_a_second_truncation_keeps_the_events_that_await_reappending(
     connected(region, root)
     stream = stream_of(region)
     region.write_policy("region-a", "v1", subject="policies/other")
-    first_seal = region.commits[-1].runs[0].seal
+    first_signature = region.commits[-1].runs[0].signature
     region.write_policy("region-a", "v2")
 
-    region.submit(lambda p: truncate(p, {stream: first_seal}, root.name))
-    region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, root.name))
+    region.submit(lambda p: truncate(p, {stream: first_signature}, root.name))
+    region.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, root.name))
     region.go_on_after("1")
 
     assert set(region.state.iter_subjects("region-a", "policies")) == {"policies/other", "policies/p1"}

@@ -242,7 +242,7 @@ def test_a_decision_in_a_thiefs_fork_is_not_reinstated(root: MemoryController) -
     root.expel(region.name)
     metro.receive(region.name, root.commits[-1].runs[0])
     offset = metro.submit(lambda p: adopt(p, run, region.name))
-    streams = {stream_from_message(run.stream): event_pb2.Seal()}
+    streams = {stream_from_message(run.stream): event_pb2.BatchSignature()}
     metro.submit(lambda p: truncate(p, streams, region.name, offset))
 
     reconcile(metro)

@@ -76,7 +76,7 @@ def commits_from(controller: MemoryController, reading: ReadLog, count: int = 10
 
 
 def spans(runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
-    return [(stream_from_message(run.stream), run.first_sequence, run.seal.sequence) for run in runs.runs]
+    return [(stream_from_message(run.stream), run.first_sequence, run.signature.sequence) for run in runs.runs]
 
 
 def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
@@ -85,9 +85,9 @@ def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     for runs, size in frames(outbox):
         assert size == sum(len(e) for run in runs.runs for e in run.events)
         for run in runs.runs:
-            assert run.seal.sequence == run.first_sequence + len(run.events) - 1
+            assert run.signature.sequence == run.first_sequence + len(run.events) - 1
             stream = stream_from_message(run.stream)
-            found.append((stream, run.first_sequence, run.seal.sequence))
+            found.append((stream, run.first_sequence, run.signature.sequence))
     return found
 
 
@@ -99,7 +99,7 @@ def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId
     return found
 
 
-def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_seal(region: MemoryController) -> None:
+def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_signature(region: MemoryController) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
     outbox = outbox_of(region)
@@ -109,8 +109,8 @@ def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_seal(region: 
     assert outbox.is_drained is False
     [(runs, _)] = frames(outbox)
     [run] = runs.runs
-    assert run.seal == region.commits[-1].runs[0].seal
-    assert (run.first_sequence, run.seal.sequence, len(run.events)) == (1, 20, 20)
+    assert run.signature == region.commits[-1].runs[0].signature
+    assert (run.first_sequence, run.signature.sequence, len(run.events)) == (1, 20, 20)
     assert outbox.is_drained
 
 
@@ -234,7 +234,7 @@ def test_backlog_leaves_capacity_for_live_control_events(region: MemoryControlle
     assert outbox.next_frame(0, expect_control_events=True) is not None
 
 
-def test_joined_run_is_split_at_its_seals_during_live_control_traffic(region: MemoryController) -> None:
+def test_joined_run_is_split_at_its_signatures_during_live_control_traffic(region: MemoryController) -> None:
     for _ in range(9):
         write_node(region, size=PART_BYTES // 2)
     region.write_policy("region-a", "urgent")
@@ -246,9 +246,9 @@ def test_joined_run_is_split_at_its_seals_during_live_control_traffic(region: Me
     while (part := outbox.next_frame(0, expect_control_events=True)) is not None:
         parts += spans(part[0].runs)
         [run] = part[0].runs.runs
-        sealed = [r for commit in region.commits for r in commit.runs if r.seal == run.seal]
-        assert sealed
-        assert run.seal.sequence == run.first_sequence + len(run.events) - 1
+        signed = [r for commit in region.commits for r in commit.runs if r.signature == run.signature]
+        assert signed
+        assert run.signature.sequence == run.first_sequence + len(run.events) - 1
         assert part[1] == sum(map(len, run.events))
     state = state_of(region)
     assert parts == [(state, 1, 2), (state, 3, 4), (state, 5, 6), (state, 7, 8), (state, 9, 9)]

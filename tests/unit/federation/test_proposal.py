@@ -182,7 +182,7 @@ def test_reverting_also_drops_received_and_rejected_runs(root: MemoryController,
     good = last_run(region)
     bad = event_pb2.Run()
     bad.CopyFrom(good)
-    bad.seal.chain_hash = bytes(32)
+    bad.signature.chain_hash = bytes(32)
     proposal = proposal_of(root)
     mark = proposal.mark()
     assert proposal.receive("x", bad) is ReceiveResult.QUARANTINED

@@ -6,7 +6,7 @@ import pytest
 
 from federation.errors import InvalidWrite
 from federation.events import aspects
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.proposal import Proposal
 from federation.writes.receive import MAX_RUN_BYTES, ReceiveResult
@@ -35,10 +35,10 @@ def last_run(controller: MemoryController) -> event_pb2.Run:
     return controller.commits[-1].runs[-1]
 
 
-def sealed(
+def signed(
     controller: MemoryController, stream: StreamId, first: int, start: bytes, events: list[bytes]
 ) -> event_pb2.Run:
-    """A run with whatever is in it, under a good seal of its controller."""
+    """A run with whatever is in it, under a good signature of its controller."""
     return event_pb2.Run(
         stream={
             "domain": stream.domain,
@@ -48,7 +48,7 @@ def sealed(
         },
         first_sequence=first,
         events=events,
-        seal=seal(controller.signer, stream, first + len(events) - 1, extend_chain(start, events)),
+        signature=sign_chain(controller.signer, stream, first + len(events) - 1, extend_chain(start, events)),
     )
 
 
@@ -79,7 +79,7 @@ def test_already_stored_part_of_a_run_is_skipped(root: MemoryController, region:
     region.write_policy("region-a", "v2")
     second = last_run(region)
     joined = event_pb2.Run(
-        stream=first.stream, first_sequence=1, events=[*first.events, *second.events], seal=second.seal
+        stream=first.stream, first_sequence=1, events=[*first.events, *second.events], signature=second.signature
     )
     root.receive("x", first)
     root.receive("x", joined)
@@ -110,23 +110,23 @@ def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, 
     changed = event_pb2.Run()
     changed.CopyFrom(last_run(region))
     changed.events[0] += b"\x12\x01x"
-    # Its seal is good: it was damaged on the way, or a log was set back.
+    # Its signature is good: it was damaged on the way, or a log was set back.
     assert root.submit(lambda p: p.receive("x", changed)) is ReceiveResult.GAP
-    changed.seal.signature = bytes(64)
+    changed.signature.value = bytes(64)
     assert refusal(root, changed) == "CHAIN_MISMATCH"
 
 
-def test_run_with_an_invalid_seal_is_quarantined(root: MemoryController, region: MemoryController) -> None:
+def test_run_with_an_invalid_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     forged = event_pb2.Run()
     forged.CopyFrom(last_run(region))
-    forged.seal.signature = bytes(64)
-    assert refusal(root, forged) == "SEAL_INVALID"
+    forged.signature.value = bytes(64)
+    assert refusal(root, forged) == "BATCH_SIGNATURE_INVALID"
 
 
 def test_run_with_a_malformed_event_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
-    run = sealed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
+    run = signed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
     assert refusal(root, run) == "UNDECODABLE"
 
 
@@ -137,11 +137,11 @@ def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     origin = region.identity.origin._replace(incarnation=incarnation)
     stream = StreamId("region-a", origin, Lane.STATE)
     event = event_pb2.Event(subject="nodes/n1", node_spec=node_pb2.NodeSpec())
-    run = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
+    run = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     # The session ends, and positions are compared anew.
     assert region.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.GAP
-    forged = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
-    forged.seal.signature = bytes(64)
+    forged = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
+    forged.signature.value = bytes(64)
     assert refusal(region, forged) == "OWN_STREAM_AHEAD"
 
 

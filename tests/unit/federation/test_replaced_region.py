@@ -18,7 +18,7 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.revoked_tree import ZONE, Tree
 from tests.unit.federation.session_wire import connected, versions
 
 
@@ -96,7 +96,7 @@ def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_fr
     tree = Tree()
     stolen, zone, domain = tree.region, tree.zone, tree.region.identity.domain
     writer = tree.root if truncated_writer == "root" else stolen
-    ends = {each: event_pb2.Seal() for each in writer.state.own_streams()}
+    ends = {each: event_pb2.BatchSignature() for each in writer.state.own_streams()}
     zone.submit(lambda p: truncate(p, ends, stolen.name))
     region = replace(tree.root, stolen)
     connected(region, tree.root)

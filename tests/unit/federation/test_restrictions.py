@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from controller.fleet.log_rollback import has_unrecorded_restore
 from controller.pki.signing import Ed25519Signer
 from federation.errors import DomainOutOfScope, NotFound, SigningKeyNotActive, WrongState
-from federation.events.aspects import POLICY, STREAM_SEALED
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.aspects import POLICY, STREAM_REVOKED
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
@@ -27,9 +27,9 @@ from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import MemoryController, controller_below
 from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, records, runs_of, stream_of, taken, version
+from tests.unit.federation.revoked_tree import ZONE, Tree, records, runs_of, stream_of, taken, version
 
-# What a seal voids.
+# What a revocation voids.
 
 
 def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: Tree) -> None:
@@ -45,7 +45,7 @@ def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: T
 
     assert version(tree.region.state) == "honest"
     held = tree.region.state.streams[stream_of(tree.zone)]
-    assert (held.applied, held.received, held.quarantine_reason) == (1, 2, "STREAM_SEALED")
+    assert (held.applied, held.received, held.quarantine_reason) == (1, 2, "STREAM_REVOKED")
 
 
 def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> None:
@@ -142,7 +142,7 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
             stream=stream_to_message(stream),
             first_sequence=number,
             events=[event],
-            seal=seal(tree.zone.signer, stream, number, chain),
+            signature=sign_chain(tree.zone.signer, stream, number, chain),
         )
         assert taken(observer, run) is ReceiveResult.ACCEPTED
     tree.zone.write_policy(ZONE, "v1")
@@ -168,7 +168,7 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
         stream=held.stream,
         first_sequence=2,
         events=held.events,
-        seal=seal(tree.zone.signer, stream, 2, extend_chain(bytes(32), held.events)),
+        signature=sign_chain(tree.zone.signer, stream, 2, extend_chain(bytes(32), held.events)),
     )
     assert taken(tree.region, fork, tree.root.name) is ReceiveResult.GAP
 
@@ -179,7 +179,7 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
     assert version(tree.region.state) == "v1"
 
 
-# Who may seal.
+# Who may revoke.
 
 
 def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> None:
@@ -205,8 +205,8 @@ def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> No
 )
 def test_revocation_from_downstream_is_rejected(tree: Tree, by: str, whose: str, domain: str, reason: str) -> None:
     writer: MemoryController = getattr(tree, by)
-    sealed = records_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
-    writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x"))
+    revocation = records_pb2.StreamRevocation(controller=whose, domain=domain, incarnation="1", reason="x")
+    writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_REVOKED, revocation, principal="x"))
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
     assert held.quarantine_reason == reason
@@ -251,7 +251,7 @@ def write_in_ungranted_generation(thief: MemoryController) -> None:
 
 
 def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: Tree) -> None:
-    """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
+    """Whoever holds the key writes as an incarnation of its own, before the revocation arrives."""
     thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
@@ -297,16 +297,16 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: Tree, is
 def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: Tree) -> None:
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
     region.go_on_after("1")
-    sealed = region.expel(tree.zone.name)
-    region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, tree.root.name))
-    assert region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name) == sealed.incarnation
+    revocation = region.expel(tree.zone.name)
+    region.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, tree.root.name))
+    assert region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name) == revocation.incarnation
 
 
 # Any order.
 
 
 def history(chance: random.Random) -> Tree:
-    """A tree in which keys change, a zone is taken over, sealed and goes on."""
+    """A tree in which keys change, a zone is taken over, revoked and goes on."""
     tree = Tree()
     root, region, zone = tree.root, tree.region, tree.zone
     branch = controller_below(zone, "branch-control", "branch")

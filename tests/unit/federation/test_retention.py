@@ -9,14 +9,14 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC, PLACEMENT, PRUNED_VALUE_REQUEST
-from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_seal
+from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_signature
 from federation.events.codec import Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
-from federation.sync.fork_search import PeerPosition, has_position, read_run, read_seal
+from federation.sync.fork_search import PeerPosition, has_position, read_run, read_signature
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
@@ -176,7 +176,7 @@ def test_the_remaining_events_of_a_pruned_run_are_verified(root: MemoryControlle
     [last] = root.commits[-1].runs
 
     def receive(*events: bytes) -> ReceiveResult:
-        run = event_pb2.Run(stream=last.stream, first_sequence=1, events=events, seal=last.seal)
+        run = event_pb2.Run(stream=last.stream, first_sequence=1, events=events, signature=last.signature)
         return region.submit(lambda p: p.receive(root.name, run))
 
     for placeholder in (PRUNED_EVENT, build_placeholder(pruned)):
@@ -188,10 +188,10 @@ def test_control_events_cannot_be_presented_as_pruned(region: MemoryController) 
     previous_hash = region.state.chain_hash(reports_of(region)._replace(lane=Lane.CONTROL))
     region.write_policy("region-a", "v1")
     run = region.commits[-1].runs[0]
-    assert matches_seal(previous_hash, run)
+    assert matches_signature(previous_hash, run)
     for placeholder in (build_placeholder(run.events[0]), PRUNED_EVENT):
         run.events[0] = placeholder
-        assert not matches_seal(previous_hash, run)
+        assert not matches_signature(previous_hash, run)
 
 
 def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
@@ -276,12 +276,12 @@ def test_a_truncation_splits_runs_that_were_joined_meanwhile(root: MemoryControl
     for number in range(5):
         report(region, f"v{number}")
     stream = reports_of(region)
-    seal = read_on(read_seal(region.state, stream, 2), region.read)
+    signature = read_on(read_signature(region.state, stream, 2), region.read)
     keep_days(region, -1)
 
-    region.submit(lambda p: truncate(p, {stream: seal}, root.name))
+    region.submit(lambda p: truncate(p, {stream: signature}, root.name))
 
-    assert (region.state.received(stream), region.state.chain_hash(stream)) == (2, seal.chain_hash)
+    assert (region.state.received(stream), region.state.chain_hash(stream)) == (2, signature.chain_hash)
 
 
 def test_sequence_numbers_are_preserved(region: MemoryController) -> None:
@@ -344,11 +344,11 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
     root.now_ms = region.now_ms
     root.receive_from(region)
     stream = reports_of(region)
-    seal = read_on(read_seal(region.state, stream, valid.sequence), region.read)
+    signature = read_on(read_signature(region.state, stream, valid.sequence), region.read)
     report(region, "void")
     assert keep_days(region, -1) == 1
     if cause == "fork repair":
-        region.submit(lambda p: truncate(p, {stream: seal}, root.name))
+        region.submit(lambda p: truncate(p, {stream: signature}, root.name))
         assert key in region.state.voided.missing_predecessors
         return
     root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()

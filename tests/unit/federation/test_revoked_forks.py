@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.chain import PRUNED_EVENT, extend_chain, seal
+from federation.events.chain import PRUNED_EVENT, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import choose_generation
@@ -20,7 +20,7 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, version
+from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, version
 from tests.unit.federation.session_wire import connected
 
 
@@ -66,10 +66,12 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
     stream, named = stream_of(tree.zone), bytes(32)
     tree.root.expel(tree.zone.name, {stream: (2, named)})
     first, second = runs_of(tree.zone)
-    run = event_pb2.Run(stream=first.stream, first_sequence=1, events=[*first.events, *second.events], seal=second.seal)
+    run = event_pb2.Run(
+        stream=first.stream, first_sequence=1, events=[*first.events, *second.events], signature=second.signature
+    )
     if hides_events:
         run.events[1] = PRUNED_EVENT
-        run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
+        run.signature.CopyFrom(sign_chain(tree.zone.signer, stream, 2, named))
 
     search = compare(tree.root.state, "1", tree.region.name, [PeerPosition(stream, 2, named)], peer_is_parent=False)
     read_on(search, tree.root.read)
@@ -146,7 +148,7 @@ def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_
         zone.receive(region.name, run)
 
     stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
-    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, region.name))
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, region.name))
     zone.receive_from(root)
     if has_seen_genuine:
         zone.write_policy(ZONE, "zone")
@@ -192,7 +194,7 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
             zone.receive(region.name, run)
 
     stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
-    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, region.name))
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, region.name))
     zone.receive_from(root)
 
     for state in (zone.state, zone.replayed()):
@@ -213,7 +215,7 @@ def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() 
         stream=stream_to_message(stream),
         first_sequence=1,
         events=events,
-        seal=seal(signer, stream, len(events), chain_hash),
+        signature=sign_chain(signer, stream, len(events), chain_hash),
     )
 
     assert region.submit(lambda p: p.receive(zone.name, run)) is ReceiveResult.KEY_AWAITED

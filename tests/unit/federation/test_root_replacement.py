@@ -9,8 +9,8 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
 from federation.errors import WrongState
-from federation.events.aspects import POLICY, STREAM_SEALED
-from federation.events.chain import build_sealed_runs, chain_start
+from federation.events.aspects import POLICY, STREAM_REVOKED
+from federation.events.chain import build_signed_runs, chain_start
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.events.incarnations import get_preceding_incarnation
@@ -22,7 +22,7 @@ from federation.writes.root_replacement import (
     is_genesis_pending,
     write_genesis_step,
 )
-from souverix.internal.v1.records_pb2 import Genesis, StreamSealed
+from souverix.internal.v1.records_pb2 import Genesis, StreamRevocation
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootKeyRotation
@@ -97,9 +97,9 @@ def test_second_replacement_from_one_backup_undoes_what_the_first_one_revoked() 
     thief = copy_disk(root)
     first = replace_keys(thief)
     incarnation = get_preceding_incarnation(first.key.first_incarnation)
-    everything = StreamSealed(controller=root.name, domain=ROOT, incarnation=incarnation)
+    everything = StreamRevocation(controller=root.name, domain=ROOT, incarnation=incarnation)
     thief.write_policy("zone", "forged")
-    thief.submit(lambda p: p.write(ROOT, "controllers/x", STREAM_SEALED, everything, principal="user:x"))
+    thief.submit(lambda p: p.write(ROOT, "controllers/x", STREAM_REVOKED, everything, principal="user:x"))
     zone.receive_from(thief)
 
     root.now_ms -= 3_600_000
@@ -140,7 +140,7 @@ def test_thief_cannot_continue_the_genuine_genesis_ahead_of_the_revocation(
     replace_keys(root)
     [first] = root.commits[offset].runs
     stream, writes = stream_from_message(first.stream), [write._replace(sequence=2)]
-    [(forged, _)] = build_sealed_runs(signer, stream, first.seal.chain_hash, writes, b"")
+    [(forged, _)] = build_signed_runs(signer, stream, first.signature.chain_hash, writes, b"")
 
     if not is_same_commit:
         zone.receive(root.name, first)
@@ -156,12 +156,12 @@ def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
     replace_keys(root)
     write = root.write_policy(ROOT, "genuine")._replace(sequence=1)
     stream = StreamId(ROOT, write.origin, POLICY.lane)
-    [(run, _)] = build_sealed_runs(stolen_key, stream, chain_start(stream), [write], b"")
-    claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+    [(run, _)] = build_signed_runs(stolen_key, stream, chain_start(stream), [write], b"")
+    claimed = PeerPosition(stream, run.signature.sequence, run.signature.chain_hash)
 
     search = compare(root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
-    assert isinstance(read_on(search, root.read, ForkFound(seals=[run.seal])), FindFork)
+    assert isinstance(read_on(search, root.read, ForkFound(signatures=[run.signature])), FindFork)
     result = read_on(search, root.read, ForkFound(streams=[{"sequence": 0}]))
 
     assert result == ForkResult(peer_truncations={stream: 0})
@@ -174,7 +174,7 @@ def test_each_record_names_only_its_own_domain() -> None:
 
     replace_keys(root)
 
-    records = list(root.state.validity.discovered.bodies(STREAM_SEALED))
+    records = list(root.state.validity.discovered.bodies(STREAM_REVOKED))
     assert len(records) == len(root.replayed().authority.records) == DOMAINS_PER_COMMIT + 2
     assert all({end.domain for end in record.streams} == {record.domain} for record in records)
 

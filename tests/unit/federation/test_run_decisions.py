@@ -11,7 +11,7 @@ from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 from tests.federation_store import contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, decide, held_by_old_key, runs_of, stream_of, taken
+from tests.unit.federation.revoked_tree import ZONE, Tree, decide, held_by_old_key, runs_of, stream_of, taken
 
 DESIRED = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
@@ -78,7 +78,7 @@ def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
     [run] = runs_of(tree.zone)
     forged = event_pb2.Run()
     forged.CopyFrom(run)
-    forged.seal.signature = bytes(64)
+    forged.signature.value = bytes(64)
     assert taken(tree.region, forged) is ReceiveResult.QUARANTINED
     assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 1
 
@@ -93,7 +93,7 @@ def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequen
     [run] = runs_of(tree.zone)
     forged = event_pb2.Run()
     forged.CopyFrom(run)
-    forged.seal.chain_hash = b"another"
+    forged.signature.chain_hash = b"another"
     for number in range(later):
         tree.zone.write_policy(ZONE, f"later {number}")
     tree.region.receive_from(tree.zone)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from federation.events.aspects import POLICY
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -41,14 +41,14 @@ def result(receiver: MemoryController, run: event_pb2.Run, findings: RunVerifica
 def changed(run: event_pb2.Run) -> event_pb2.Run:
     other = event_pb2.Run()
     other.CopyFrom(run)
-    other.seal.signature = bytes(64)
+    other.signature.value = bytes(64)
     return other
 
 
 def test_valid_run_is_verified_and_decoded(root: MemoryController, region: MemoryController) -> None:
     findings = found(root, new_run(region))
     assert findings.is_chain_valid
-    assert findings.is_seal_valid
+    assert findings.is_signature_valid
     assert findings.writes is not None
     assert [write.subject for write in findings.writes if write] == ["policies/p1"]
 
@@ -59,11 +59,11 @@ def test_run_that_does_not_extend_the_chain_is_not_decoded(root: MemoryControlle
     assert findings.writes is None
 
 
-def test_invalid_seal_is_detected(root: MemoryController, region: MemoryController) -> None:
+def test_invalid_signature_is_detected(root: MemoryController, region: MemoryController) -> None:
     bad = changed(new_run(region))
     findings = found(root, bad)
     assert findings.is_chain_valid
-    assert not findings.is_seal_valid
+    assert not findings.is_signature_valid
     assert result(root, bad, findings) is ReceiveResult.QUARANTINED
 
 
@@ -75,10 +75,10 @@ def test_malformed_event_is_detected(root: MemoryController, region: MemoryContr
         stream=run.stream,
         first_sequence=1,
         events=events,
-        seal=seal(region.signer, stream, 1, extend_chain(chain_start(stream), events)),
+        signature=sign_chain(region.signer, stream, 1, extend_chain(chain_start(stream), events)),
     )
     findings = found(root, run)
-    assert findings.is_seal_valid
+    assert findings.is_signature_valid
     assert findings.writes is None
     assert result(root, run, findings) is ReceiveResult.QUARANTINED
 
@@ -97,7 +97,7 @@ def test_run_can_be_verified_before_its_predecessor_is_committed(
     root: MemoryController, region: MemoryController
 ) -> None:
     first, second = new_run(region, "v1"), new_run(region, "v2")
-    early = found(root, second, follows=first.seal.chain_hash)
+    early = found(root, second, follows=first.signature.chain_hash)
     assert result(root, first, found(root, first)) is ReceiveResult.ACCEPTED
     assert result(root, second, early) is ReceiveResult.ACCEPTED
 
@@ -117,7 +117,7 @@ def test_key_that_arrives_after_verification_is_used(root: MemoryController, reg
     other = MemoryController("region-b-control", "region-b", root.root_signer)
     findings = found(other, run)
     assert findings.is_chain_valid
-    assert not findings.is_seal_valid
+    assert not findings.is_signature_valid
     other.receive_from(root)
     assert result(other, run, findings) is ReceiveResult.ACCEPTED
     winner = other.state.winner(Key("region-a", "policies/p1", POLICY))

@@ -140,7 +140,9 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
     below, above = connected(region, root)
 
     first = min(
-        run.first_sequence for run in below.runs_sent() if run.seal.sequence > reached and len(run.events[0]) > 50_000
+        run.first_sequence
+        for run in below.runs_sent()
+        if run.signature.sequence > reached and len(run.events[0]) > 50_000
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30

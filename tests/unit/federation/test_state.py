@@ -194,7 +194,7 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
         stream=runs[0].stream,
         first_sequence=runs[0].first_sequence,
         events=[event for run in runs for event in run.events],
-        seal=runs[-1].seal,
+        signature=runs[-1].signature,
     )
 
     observer.receive(region.name, joined)
@@ -243,13 +243,13 @@ def test_evidence_of_rejected_runs_is_limited(root: MemoryController, region: Me
     for run in runs_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
         forged = event_pb2.Run()
         forged.CopyFrom(run)
-        forged.first_sequence = forged.seal.sequence = 1
+        forged.first_sequence = forged.signature.sequence = 1
         for _ in range(2):
             assert root.submit(partial(receive, run=forged)) is ReceiveResult.QUARANTINED
 
     kept = [q for commit in root.commits for q in commit.quarantined]
     assert len(kept) == MAX_EVIDENCE_PER_STREAM
-    assert len({q.run.seal.chain_hash for q in kept}) == len(kept)
+    assert len({q.run.signature.chain_hash for q in kept}) == len(kept)
 
 
 # What it knows.

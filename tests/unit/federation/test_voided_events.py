@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import STREAM_SEALED
+from federation.events.aspects import STREAM_REVOKED
 from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
@@ -41,7 +41,7 @@ def send_last_run(sender: MemoryController, receiver: MemoryController) -> Recei
 
 def revoke_zone(region: MemoryController, *, is_recovering: bool) -> None:
     revocation = decide_revocation(region.state, "zone-control", "zone", "stolen", is_recovering=is_recovering)
-    key = "zone", "controllers/zone-control", STREAM_SEALED
+    key = "zone", "controllers/zone-control", STREAM_REVOKED
     region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
 
 
@@ -111,7 +111,7 @@ def test_a_region_cannot_make_the_root_sign_a_revocation(tree: Tree) -> None:
     root, region, zone = tree
     revocation = decide_revocation(region.state, zone.name, "zone", "forged", is_recovering=True)
     revocation.deferred_by = root.name
-    key = "zone", "controllers/zone-control", STREAM_SEALED
+    key = "zone", "controllers/zone-control", STREAM_REVOKED
     region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
 
     root.receive_from(region)
@@ -165,10 +165,10 @@ def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, 
     [run] = root.commits[-1].runs
     scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, f"{child}-control", child)
 
-    run.seal.key_id = Ed25519Signer.generate().key_id
+    run.signature.key_id = Ed25519Signer.generate().key_id
     assert region.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.KEY_AWAITED
 
-    run.seal.key_id = root.signer.key_id
+    run.signature.key_id = root.signer.key_id
     assert region.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.ACCEPTED
 
 
@@ -180,7 +180,7 @@ def test_a_forged_batch_is_not_reported_as_voided(tree: Tree, forgery: str) -> N
     if forgery == "signature":
         zone.write_policy("zone", "v2", request_id="forged")
         sender, [run] = zone, zone.commits[-1].runs
-        run.seal.signature = bytes(64)
+        run.signature.value = bytes(64)
     else:
         sender, [run] = region, zone.commits[-1].runs
         run.events[:] = [event.replace(b"honest", b"forged") for event in run.events]

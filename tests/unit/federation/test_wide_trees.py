@@ -54,7 +54,7 @@ class Link:
             for run in runs_frame.frame.runs.runs:
                 stream = stream_from_message(run.stream)
                 assert run.first_sequence == self.delivered.get(stream, 0) + 1
-                self.delivered[stream] = run.seal.sequence
+                self.delivered[stream] = run.signature.sequence
 
     def drain(self) -> None:
         while not self.outbox.is_drained:

@@ -14,7 +14,7 @@ import zstandard
 from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from controller.sync.bundle.peers import AUDITOR_PEER
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.root_key_rotation import sign_rotation
@@ -144,7 +144,7 @@ def test_entries_remain_verifiable_after_key_change(tree: Tree) -> None:
     assert stream_in(report, ZONE_AUDIT).verified_events == 5
 
 
-def test_only_entries_written_after_a_stream_was_sealed_are_invalid(tree: Tree) -> None:
+def test_only_entries_written_after_a_stream_was_revoked_are_invalid(tree: Tree) -> None:
     state = tree.region.state
     until_now = {
         stream: last_valid_position(state.streams[stream]) for stream in streams_in_subtree(state, tree.zone.name, ZONE)
@@ -155,7 +155,7 @@ def test_only_entries_written_after_a_stream_was_sealed_are_invalid(tree: Tree) 
     tree.settle()
     report = tree.verified(tree.export())
     found = stream_in(report, ZONE_AUDIT)
-    assert (found.status, found.reason) == (ProofStatus.VOID_AT_END, "STREAM_SEALED")
+    assert (found.status, found.reason) == (ProofStatus.VOID_AT_END, "STREAM_REVOKED")
     assert (found.verified_events, found.events) == (4, 5)
     assert report.first_failure is None, "it was decided by whom it is for to decide"
 
@@ -255,13 +255,13 @@ def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
 # The exporter itself is in hostile hands: it signs what it likes.
 
 
-def resealed(run: event_pb2.Run, by: Ed25519Signer) -> event_pb2.Run:
-    """A first run with a chain hash that fits, and a seal by a key of choice."""
+def signed_again(run: event_pb2.Run, by: Ed25519Signer) -> event_pb2.Run:
+    """A first run with a chain hash that fits, and a signature by a key of choice."""
     stream = stream_from_message(run.stream)
     chain_hash = extend_chain(chain_start(stream), run.events)
-    sealed = event_pb2.Run(stream=run.stream, first_sequence=1, events=run.events)
-    sealed.seal.CopyFrom(seal(by, stream, len(run.events), chain_hash))
-    return sealed
+    signed = event_pb2.Run(stream=run.stream, first_sequence=1, events=run.events)
+    signed.signature.CopyFrom(sign_chain(by, stream, len(run.events), chain_hash))
+    return signed
 
 
 def changed_event(raw: bytes) -> bytes:
@@ -271,17 +271,17 @@ def changed_event(raw: bytes) -> bytes:
 
 
 def forged_entry(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
-    """The zone's first entry names another, sealed by the exporter under the zone's key id."""
+    """The zone's first entry names another, signed by the exporter under the zone's key id."""
     first = next(run for run in runs if is_of(run, ZONE_AUDIT))
     other = event_pb2.Run(stream=first.stream, first_sequence=1, events=[changed_event(first.events[0])])
-    forged = resealed(other, tree.root.signer)
-    forged.seal.key_id = tree.zone.signer.key_id
+    forged = signed_again(other, tree.root.signer)
+    forged.signature.key_id = tree.zone.signer.key_id
     return [run for run in runs if not is_of(run, ZONE_AUDIT)] + [forged]
 
 
 def entry_by_a_key_of_its_own(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     first = next(run for run in runs if is_of(run, ZONE_AUDIT))
-    forged = resealed(
+    forged = signed_again(
         event_pb2.Run(stream=first.stream, first_sequence=1, events=first.events), Ed25519Signer.generate()
     )
     return [run for run in runs if not is_of(run, ZONE_AUDIT)] + [forged]
@@ -313,7 +313,7 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
 @pytest.mark.parametrize(
     ("forge", "status", "reason"),
     [
-        (forged_entry, ProofStatus.BROKEN, "SEAL_INVALID"),
+        (forged_entry, ProofStatus.BROKEN, "BATCH_SIGNATURE_INVALID"),
         (entry_by_a_key_of_its_own, ProofStatus.UNVERIFIED, "KEY_UNKNOWN"),
         (beginning_cut_off, ProofStatus.BROKEN, "GAP"),
         (carried_over, ProofStatus.BROKEN, "CHAIN_MISMATCH"),
@@ -371,7 +371,7 @@ def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
     stream = StreamId(REGION, Origin("edge-a1-control", "1"), Lane.AUDIT)
     raw: Any = next(run for run in tree.runs() if is_of(run, ZONE_AUDIT)).events[0]
     run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=[raw])
-    forged = resealed(run, tree.zone.signer)
+    forged = signed_again(run, tree.zone.signer)
     report = tree.verified(tree.export([*tree.runs(), forged]))
     found = stream_in(report, stream)
     assert (found.status, found.reason) == (ProofStatus.BROKEN, "OUT_OF_SCOPE")

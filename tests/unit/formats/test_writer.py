@@ -23,12 +23,12 @@ def test_manifest_lists_the_range_and_head_of_every_stream(tmp_path: Path) -> No
     export = Export(tmp_path)
     [volume] = export.written()
     manifest = manifest_of(volume.read_bytes())
-    last = {run.stream.SerializeToString(): run.seal for run in export.runs}
+    last = {run.stream.SerializeToString(): run.signature for run in export.runs}
     assert len(manifest.ranges) == len(last)
     for declared in manifest.ranges:
-        seal = last[declared.stream.SerializeToString()]
+        signature = last[declared.stream.SerializeToString()]
         assert declared.first_sequence == 1
-        assert (declared.last_sequence, declared.chain_hash) == (seal.sequence, seal.chain_hash)
+        assert (declared.last_sequence, declared.chain_hash) == (signature.sequence, signature.chain_hash)
 
 
 def test_empty_bundle_still_produces_a_file(tmp_path: Path) -> None:

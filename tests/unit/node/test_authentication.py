@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.nodelink.handshake import ConnectionRejected
-from controller.nodelink.session.sealing import Sealer
+from controller.nodelink.session.frame_authenticator import FrameAuthenticator
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
 from souverix.node.link.authentication import Authenticator
@@ -37,14 +37,14 @@ class Stream:
         self.node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE).read())
         self.hello = nodelink_pb2.AgentHello(node=NODE, agent_version="1.0")
         self.node.add_exchange_key(self.hello)
-        self.controller = Sealer(self.signer, self.hello, CHALLENGE)
+        self.controller = FrameAuthenticator(self.signer, self.hello, CHALLENGE)
 
     def begun(self) -> Stream:
         assert self.node.open(self.controller.challenge).challenge.nonce == bytes(32)
         return self
 
     def command(self, command_id: str) -> Response:
-        return self.controller.seal(Response(fence=FENCE, command=command(command_id)))
+        return self.controller.authenticate(Response(fence=FENCE, command=command(command_id)))
 
 
 def test_controller_frames_are_accepted(certificate_tree: CertificateTree) -> None:
@@ -55,12 +55,12 @@ def test_controller_frames_are_accepted(certificate_tree: CertificateTree) -> No
         Response(heartbeat_ack={"ping_ms": 2, "nonce": b"n"}),
         Response(fence=FENCE, command=command("c")),
     ):
-        assert stream.node.open(stream.controller.seal(frame)) == frame
+        assert stream.node.open(stream.controller.authenticate(frame)) == frame
 
 
 def test_plain_heartbeat_ack_needs_no_authentication(certificate_tree: CertificateTree) -> None:
     answer = Response(heartbeat_ack={"ping_ms": 1})
-    assert Stream(certificate_tree).controller.seal(answer) is answer
+    assert Stream(certificate_tree).controller.authenticate(answer) is answer
 
 
 def test_controller_certified_by_a_successor_ca_is_trusted(certificate_tree: CertificateTree) -> None:
@@ -76,7 +76,7 @@ def test_controller_certified_by_a_replaced_ca_is_rejected(certificate_tree: Cer
     node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE, authority=replacement).read())
     node.add_exchange_key(stream.hello)
     with pytest.raises(NotAuthentic, match="replaced by a newer generation"):
-        node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)
+        node.open(FrameAuthenticator(stream.signer, stream.hello, CHALLENGE).challenge)
 
 
 def test_node_with_a_slow_clock_accepts_a_renewed_certificate(certificate_tree: CertificateTree) -> None:
@@ -137,7 +137,7 @@ def test_controller_under_another_root_is_rejected(certificate_tree: Certificate
 def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: CertificateTree) -> None:
     stream, other = Stream(certificate_tree), Stream(certificate_tree)
     stream.hello.agent_version = "changed"
-    for challenge in (other.controller, Sealer(stream.signer, stream.hello, CHALLENGE)):
+    for challenge in (other.controller, FrameAuthenticator(stream.signer, stream.hello, CHALLENGE)):
         with pytest.raises(NotAuthentic, match="does not match the hello"):
             stream.node.open(challenge.challenge)
 
@@ -146,12 +146,12 @@ def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: Certific
 def test_a_hello_with_an_unusable_key_is_rejected(certificate_tree: CertificateTree, key: bytes) -> None:
     hello = nodelink_pb2.AgentHello(exchange_key=key)
     with pytest.raises(ConnectionRejected, match="not an X25519 key"):
-        Sealer(certificate_tree.controller(ZONE).read(), hello, CHALLENGE)
+        FrameAuthenticator(certificate_tree.controller(ZONE).read(), hello, CHALLENGE)
 
 
 def changed(stream: Stream, other: Stream) -> Response:
     frame = stream.command("aaaa")
-    frame.sealed.frame = frame.sealed.frame.replace(b"aaaa", b"bbbb")
+    frame.authenticated.frame = frame.authenticated.frame.replace(b"aaaa", b"bbbb")
     return frame
 
 
@@ -171,7 +171,7 @@ def of_another_stream(stream: Stream, other: Stream) -> Response:
 
 
 def second_challenge(stream: Stream, other: Stream) -> Response:
-    return Sealer(stream.signer, stream.hello, CHALLENGE).challenge
+    return FrameAuthenticator(stream.signer, stream.hello, CHALLENGE).challenge
 
 
 @pytest.mark.parametrize("forge", [changed, repeated, overtaking, of_another_stream, second_challenge])

@@ -33,7 +33,7 @@ type link struct {
 	*node
 	onLive       func()
 	stream       grpc.ClientStream
-	seals        seals
+	proofs        proofs
 	silence      *time.Timer
 	welcome      *agent.Welcome // nil until it has come
 	timing       timing
@@ -122,8 +122,8 @@ func (l *link) converse(running context.Context, address string) {
 }
 
 func (l *link) receive(frame *agent.ConnectResponse) {
-	if sealed := frame.GetSealed(); sealed != nil {
-		frame = l.seals.open(sealed)
+	if authenticated := frame.GetAuthenticated(); authenticated != nil {
+		frame = l.proofs.open(authenticated)
 	}
 	if frame.Position != 0 {
 		l.send(&agent.ConnectRequest{Kind: &agent.ConnectRequest_Receipt{Receipt: frame.Position}})
@@ -224,10 +224,10 @@ func (l *link) beat() {
 }
 
 func (l *link) sendHello() {
-	l.seals.ownKey = must(ecdh.X25519().GenerateKey(rand.Reader))
+	l.proofs.ownKey = must(ecdh.X25519().GenerateKey(rand.Reader))
 	hello := parsed(l.Hello, &agent.AgentHello{})
 	hello.HighestFence, hello.Clock = l.fence, now()
-	hello.PublicKey, hello.ExchangeKey = l.publicKey(), l.seals.ownKey.PublicKey().Bytes()
+	hello.PublicKey, hello.ExchangeKey = l.publicKey(), l.proofs.ownKey.PublicKey().Bytes()
 	if len(l.backlog) > 0 {
 		hello.BacklogReports, hello.OldestReport = uint64(len(l.backlog)), l.acknowledged+1
 	}

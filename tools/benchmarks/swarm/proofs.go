@@ -81,29 +81,29 @@ func (n *node) signed(frame *agent.ConnectRequest, token []byte, number uint64) 
 	return &agent.ConnectRequest{Kind: &agent.ConnectRequest_Signed{Signed: wrapped}}
 }
 
-// The seals of the frames of one stream.
-type seals struct {
+// The proofs of the frames of one stream.
+type proofs struct {
 	ownKey   *ecdh.PrivateKey
 	frameKey []byte
 	frames   uint64
 }
 
-// open returns what a sealed frame contains. A wrong seal is a fault of the product, and ends the program.
-func (s *seals) open(sealed *agent.SealedFrame) *agent.ConnectResponse {
-	frame, isAuthentic := parsed(sealed.Frame, &agent.ConnectResponse{}), false
+// open returns what an authenticated frame contains. A wrong proof is a fault of the product, and ends the program.
+func (s *proofs) open(authenticated *agent.AuthenticatedFrame) *agent.ConnectResponse {
+	frame, isAuthentic := parsed(authenticated.Frame, &agent.ConnectResponse{}), false
 	if s.frameKey == nil {
-		signer := must(x509.ParseCertificate(sealed.Certificates[0])).PublicKey.(*ecdsa.PublicKey)
-		isAuthentic = ecdsa.VerifyASN1(signer, digest(tagged("challenge.v1", sealed.Frame)), sealed.Seal)
+		signer := must(x509.ParseCertificate(authenticated.Certificates[0])).PublicKey.(*ecdsa.PublicKey)
+		isAuthentic = ecdsa.VerifyASN1(signer, digest(tagged("challenge.v1", authenticated.Frame)), authenticated.Proof)
 		secret := must(s.ownKey.ECDH(must(ecdh.X25519().NewPublicKey(frame.GetChallenge().GetExchangeKey()))))
-		s.frameKey = must(hkdf.Key(sha256.New, secret, nil, string(tagged("frame-key.v1", digest(sealed.Frame))), sha256.Size))
+		s.frameKey = must(hkdf.Key(sha256.New, secret, nil, string(tagged("frame-key.v1", digest(authenticated.Frame))), sha256.Size))
 	} else {
 		s.frames++
 		mac := hmac.New(sha256.New, s.frameKey)
-		mac.Write(append(binary.BigEndian.AppendUint64(nil, s.frames), sealed.Frame...))
-		isAuthentic = hmac.Equal(mac.Sum(nil), sealed.Seal)
+		mac.Write(append(binary.BigEndian.AppendUint64(nil, s.frames), authenticated.Frame...))
+		isAuthentic = hmac.Equal(mac.Sum(nil), authenticated.Proof)
 	}
 	if !isAuthentic {
-		log.Fatalf("a frame has a wrong seal: %v", frame)
+		log.Fatalf("a frame has a wrong proof: %v", frame)
 	}
 	return frame
 }

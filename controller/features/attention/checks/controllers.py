@@ -154,7 +154,7 @@ CONTROLLER_REVOKED = AttentionKind(
 SUCCESSOR_CHECK_INTERVAL_MS = 10_000
 
 
-@domain_check(aspects.STREAM_SEALED, aspects.PEER_LINK)
+@domain_check(aspects.STREAM_REVOKED, aspects.PEER_LINK)
 def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether a domain's controller is revoked. The item ends when it is replaced, or the domain is retired."""
     state = committed_state(context.state_view)
@@ -162,7 +162,7 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     if record is None or not is_revoked(state, record.controller):
         return CheckResult()
     subject = f"controllers/{record.controller}"
-    write = state.winner(Key(domain, subject, aspects.STREAM_SEALED))
+    write = state.winner(Key(domain, subject, aspects.STREAM_REVOKED))
     if write is None:
         return CheckResult()
     remedy = "it is replaced"

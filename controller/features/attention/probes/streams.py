@@ -9,7 +9,7 @@ from controller.features.attention.probe import ProbeContext, probe, quantize_ex
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.acceptance import CONTEXT_UNKNOWN
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
-from federation.rules.restrictions import STREAM_SEALED
+from federation.rules.restrictions import STREAM_REVOKED
 from federation.rules.streams import StreamState
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
@@ -59,9 +59,9 @@ def check_streams(state: FederationState, domain: str, limits: AttentionLimits, 
             progress = StreamState(0, b"")
         # The events of a revoked controller need no decision, and are reported as voided.
         rejected_count = sum(
-            not run.discarded and run.reason != STREAM_SEALED for run in state.evidence.get(stream, {}).values()
+            not run.discarded and run.reason != STREAM_REVOKED for run in state.evidence.get(stream, {}).values()
         )
-        is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
+        is_quarantined = progress.quarantine_reason not in ("", STREAM_REVOKED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):
             continue
         if stream.domain in state.authority.retired:

@@ -99,7 +99,7 @@ VERDICT_COLUMNS: Columns = {
     **STREAM_KEY_COLUMNS,
     "EVENTS": "events",
     "REMOVED": "removed_events",
-    "CHECKPOINTS": "seals",
+    "CHECKPOINTS": "signatures",
     "ERROR": "error",
 }
 
@@ -123,7 +123,7 @@ EXPORT_COLUMNS: Columns = {
     "LANE": lambda report: report.stream.lane.name.lower(),
     "VERIFIED": lambda report: f"1 to {report.verified_events}" if report.verified_events else "nothing",
     "EVENTS": lambda report: str(report.events),
-    "CHECKPOINTS": lambda report: str(report.seals),
+    "CHECKPOINTS": lambda report: str(report.signatures),
     "REASON": lambda report: f"{report.reason}, {report.where}" if report.reason else "",
 }
 
@@ -385,7 +385,7 @@ def _report_to_document(report: AuditReport) -> dict[str, object]:
                 "firstSequence": 1,
                 "provedSequence": stream_report.verified_events,
                 "events": stream_report.events,
-                "seals": stream_report.seals,
+                "signatures": stream_report.signatures,
                 "reason": stream_report.reason,
                 "where": stream_report.where,
             }

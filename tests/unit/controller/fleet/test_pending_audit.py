@@ -25,13 +25,13 @@ def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
 def test_events_are_pending_until_the_local_audit_entry_is_applied() -> None:
     state = root_controller().state
     records = PendingAudit(state)
-    records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "BATCH_SIGNATURE_INVALID")] * 3))
     [record] = records.records(10)
     assert (record.suppressed_count, record.action) == (3, RUN_QUARANTINED)
 
     records.record_commit(AppliedCommit(2, audits=[audit_item("someone-else", record)]))
     assert records.records(10) == [record]
-    late = AppliedCommit(3, quarantined=[(stream_of(1), "SEAL_INVALID")])
+    late = AppliedCommit(3, quarantined=[(stream_of(1), "BATCH_SIGNATURE_INVALID")])
     late.audits.append(audit_item(state.controller, record))
     records.record_commit(late)
     assert [r.suppressed_count for r in records.records(10)] == [1]
@@ -48,7 +48,7 @@ def test_streams_beyond_the_limit_share_one_counter() -> None:
 
 def test_pending_counts_survive_a_restart() -> None:
     records = PendingAudit(root_controller().state)
-    records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "BATCH_SIGNATURE_INVALID")] * 3))
     again = PendingAudit(root_controller().state)
     again.restore(records.serialize())
     assert again.unaudited == records.unaudited

@@ -283,7 +283,7 @@ async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_leader(
         await answers_its_controller(second)
 
 
-async def test_seals_survive_controller_certificate_renewal_and_a_move(
+async def test_proofs_survive_controller_certificate_renewal_and_a_move(
     served: Controller, tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     assert served.host.authenticator is not None
@@ -292,7 +292,7 @@ async def test_seals_survive_controller_certificate_renewal_and_a_move(
 
     async def note(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         async for frame in carry(requests, context):
-            leaves.extend(frame.sealed.certificates[:1])
+            leaves.extend(frame.authenticated.certificates[:1])
             yield frame
 
     await served.declare("hall")

@@ -118,7 +118,7 @@ def test_invalid_chunk_number_is_rejected() -> None:
     assert refused(zero) == "CHUNK_REPEATED"
 
 
-def resealed(change: Callable[[list[bytes]], None]) -> nodelink_pb2.ReplayChunk:
+def signed_again(change: Callable[[list[bytes]], None]) -> nodelink_pb2.ReplayChunk:
     """A chunk whose chain is right for what it holds after a change."""
     chunk = Sender(4, 4).chunks[0]
     raws = list(chunk.reports)
@@ -146,7 +146,7 @@ def test_out_of_order_and_future_reports_are_rejected() -> None:
         raws[1] = raws[0]
 
     for change in (swap, skip, ahead, again):
-        assert refused(resealed(change)) == "SEQUENCE_BROKEN"
+        assert refused(signed_again(change)) == "SEQUENCE_BROKEN"
 
 
 def test_malformed_or_unwritable_report_is_rejected() -> None:
@@ -161,9 +161,9 @@ def test_malformed_or_unwritable_report_is_rejected() -> None:
         inventory.blobs.add(digest="none", size_bytes=1)
         raws[2] = nodelink_pb2.Report(sequence=3, inventory=inventory).SerializeToString()
 
-    assert refused(resealed(garbage)) == "UNDECODABLE"
-    assert refused(resealed(nothing)) == "REPORT_INVALID"
-    assert refused(resealed(bad_digest)) == "REPORT_INVALID"
+    assert refused(signed_again(garbage)) == "UNDECODABLE"
+    assert refused(signed_again(nothing)) == "REPORT_INVALID"
+    assert refused(signed_again(bad_digest)) == "REPORT_INVALID"
 
 
 def test_oversized_and_empty_chunks_are_rejected() -> None:

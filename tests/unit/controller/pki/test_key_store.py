@@ -10,7 +10,7 @@ import pytest
 
 from controller.config.sections import TlsSection
 from controller.pki.credentials import read_credentials
-from controller.pki.key_envelope import seal, unseal
+from controller.pki.key_envelope import unwrap_keys, wrap_keys
 from controller.pki.key_store import CA_ENTRY, KeyStore, SharedKeys, ca_to_pem
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
@@ -52,23 +52,23 @@ def test_a_key_change_keeps_the_storage_key_and_a_replacement_renews_it(tmp_path
     storage_key = store.shared.storage_key
     changed = store.shared.with_changes(Ed25519Signer.generate(), {})
 
-    assert unseal(seal(changed), storage_key).encode() == changed.encode()
+    assert unwrap_keys(wrap_keys(changed), storage_key).encode() == changed.encode()
     assert old_key.pem.splitlines()[1] not in changed.encode()
     with pytest.raises(KeyUnreadable):
-        unseal(seal(changed), SharedKeys().get_storage_key(old_key))
+        unwrap_keys(wrap_keys(changed), SharedKeys().get_storage_key(old_key))
 
     store.initialize(Ed25519Signer.generate(), {})
     with pytest.raises(KeyUnreadable):
-        unseal(seal(store.shared), storage_key)
+        unwrap_keys(wrap_keys(store.shared), storage_key)
 
 
 def test_modified_or_truncated_envelope_is_rejected() -> None:
     shared = SharedKeys().with_changes(Ed25519Signer.generate(), {})
-    envelope = seal(shared)
+    envelope = wrap_keys(shared)
     for at in range(0, len(envelope), 7):
         for spoiled in (envelope[:at], envelope[:at] + bytes([envelope[at] ^ 1]) + envelope[at + 1 :]):
             with pytest.raises(KeyUnreadable):
-                unseal(spoiled, shared.storage_key)
+                unwrap_keys(spoiled, shared.storage_key)
 
 
 def test_newer_certificate_takes_precedence(tmp_path: Path, certificate_tree: CertificateTree) -> None:

@@ -14,13 +14,13 @@ from controller.rpc import missed_writes, watches
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.watch_backlog import Backlog, ItemGroup, Position
 from controller.rpc.watches import BOOKMARK_INTERVAL_S, ITEMS_PER_SLICE, Watch, WatchEvent, fully_applied_offset
-from federation.events.aspects import NODE_SPEC, STREAM_SEALED
+from federation.events.aspects import NODE_SPEC, STREAM_REVOKED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
 from tests.clock import Clock
 from tests.federation_fixture import MemoryController, controller_below, root_controller
-from tests.unit.federation.sealed_tree import Tree, held_by_old_key
+from tests.unit.federation.revoked_tree import Tree, held_by_old_key
 
 REQUEST = node_pb2.WatchNodesRequest()
 LOG = b"this log"
@@ -217,7 +217,7 @@ async def test_resume_reads_unchanged_items_only_after_a_long_gap(
 async def test_token_expires_when_past_events_are_invalidated() -> None:
     root, changes = root_controller(), Changes()
     token = (await collect(watch(root, changes)))[-1].token
-    root.state.validity.add_invalidation(STREAM_SEALED, STREAM_SEALED.message(controller="zone"))
+    root.state.validity.add_invalidation(STREAM_REVOKED, STREAM_REVOKED.message(controller="zone"))
 
     with pytest.raises(ServiceError, match="without a resume_token"):
         await collect(watch(root, changes), token)

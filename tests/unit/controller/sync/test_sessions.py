@@ -72,7 +72,7 @@ async def test_sessions_resume_by_position_after_disconnects(tree: Tree) -> None
                         and run.stream.domain == stream.domain
                     ):
                         assert run.first_sequence == seen[stream] + 1
-                        seen[stream] = run.seal.sequence
+                        seen[stream] = run.signature.sequence
         offset += len(commits)
     assert seen == {stream: held[stream] for stream in mine}
     await tree.stop()
@@ -171,8 +171,10 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> No
     good = StreamId("zone", Origin("honest", "1"), Lane.STATE)
 
     def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Run:
-        seal = event_pb2.Seal(sequence=sequence, chain_hash=chain_hash, key_id="none")
-        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=sequence, events=[b""], seal=seal)
+        signature = event_pb2.BatchSignature(sequence=sequence, chain_hash=chain_hash, key_id="none")
+        return event_pb2.Run(
+            stream=stream_to_message(stream), first_sequence=sequence, events=[b""], signature=signature
+        )
 
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 1, b"forged")]))
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 2, b"what follows")]))
@@ -214,8 +216,8 @@ async def test_gap_closes_the_session_so_that_positions_are_compared_again(child
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     stream = stream_to_message(StreamId("zone", Origin("hasty", "1"), Lane.STATE))
-    seal = event_pb2.Seal(sequence=5, chain_hash=b"x", key_id="none")
-    run = event_pb2.Run(stream=stream, first_sequence=5, events=[b""], seal=seal)
+    signature = event_pb2.BatchSignature(sequence=5, chain_hash=b"x", key_id="none")
+    run = event_pb2.Run(stream=stream, first_sequence=5, events=[b""], signature=signature)
     await child.send(runs=sync_pb2.Runs(runs=[run]))
     assert "gap in the received events" in (await child.receive("goodbye")).message
     assert await child.ended()

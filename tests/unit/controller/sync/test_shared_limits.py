@@ -48,7 +48,7 @@ async def flood(parent: Controller, domain: str, frames: list[sync_pb2.Frame]) -
 def build_pruned_frame(domain: str) -> sync_pb2.Frame:
     """Returns a frame with one pruned event, which costs no flow-control credit."""
     stream = stream_to_message(StreamId(domain, Origin(f"{domain}-control", "1"), Lane.TELEMETRY))
-    run = {"stream": stream, "first_sequence": 1, "events": [b""], "seal": {"sequence": 1}}
+    run = {"stream": stream, "first_sequence": 1, "events": [b""], "signature": {"sequence": 1}}
     return sync_pb2.Frame(runs={"runs": [run]})
 
 

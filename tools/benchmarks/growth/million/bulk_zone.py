@@ -97,14 +97,16 @@ class BulkZone(SimulatedZone):
     def _sign(self, stream: StreamId, events: list[bytes]) -> event_pb2.Run:
         received = self._state.received(stream)
         chain_hash = chain.extend_chain(self._state.chain_hash(stream), events)
-        seal = chain.seal(self._signer, stream, received + len(events), chain_hash)
-        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=received + 1, events=events, seal=seal)
+        signature = chain.sign_chain(self._signer, stream, received + len(events), chain_hash)
+        return event_pb2.Run(
+            stream=stream_to_message(stream), first_sequence=received + 1, events=events, signature=signature
+        )
 
     def _apply_signed(self, commit: event_pb2.Commit) -> None:
         """Advances the zone's streams as if the commit's events had been pruned."""
         runs = {
             (stream_from_message(run.stream), run.first_sequence): ReceivedRun(
-                run.seal, [None] * len(run.events), verified=True
+                run.signature, [None] * len(run.events), verified=True
             )
             for run in commit.runs
         }

@@ -167,7 +167,7 @@ def test_rejected_runs_are_reported() -> None:
     root, _, _ = tree()
     stream, held = next(iter(root.state.streams.items()))
     root.state.evidence[stream] = {
-        bytes([number]): snapshot_pb2.RefusedRun(reason="SEAL_INVALID", discarded=discarded)
+        bytes([number]): snapshot_pb2.RefusedRun(reason="BATCH_SIGNATURE_INVALID", discarded=discarded)
         for number, discarded in enumerate((False, False, False, True))
     }
     (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)

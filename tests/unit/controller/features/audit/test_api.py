@@ -232,7 +232,7 @@ async def test_a_follower_that_reconnects_misses_nothing(federation: Federation,
     assert await follow(live, 1) == ["nodes/n21"]
 
 
-async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Federation, top: Controller) -> None:
+async def test_intact_log_verifies_with_all_signatures_in_all_lanes(federation: Federation, top: Controller) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(5):
         await audit(zone, number, "edge-zone-a1")
@@ -242,9 +242,9 @@ async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Feder
     assert steps[0].progress.commits_total == top.state.next_offset
     streams = [s.stream for s in steps if s.WhichOneof("step") == "stream"]
     assert len(streams) == len(top.state.streams)
-    assert all(s.intact and s.seals and not s.error for s in streams)
+    assert all(s.intact and s.signatures and not s.error for s in streams)
     own = next(s for s in streams if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_AUDIT)
-    assert (own.events, own.seals) == (5, 5)
+    assert (own.events, own.signatures) == (5, 5)
     summary = steps[-1].summary
     assert (summary.streams, summary.corrupt_streams) == (len(streams), 0)
     assert summary.head_hash == (await top.replica.log.head()).hash.hex()
@@ -276,7 +276,7 @@ async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(top:
     assert set(faults(steps)) == {LOG}
 
 
-async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: Controller) -> None:
+async def test_forged_history_with_recomputed_hashes_is_detected_by_signatures(top: Controller) -> None:
     await audit(top, 1, message="alice did it")
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
         offset = top.state.next_offset - 1
@@ -287,7 +287,7 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: C
         event.audit.message = "bob did it"
         run.events[0] = event.SerializeToString()
         before = await hash_of_stream_before(top, run)
-        run.seal.chain_hash = extend_chain(before, run.events)
+        run.signature.chain_hash = extend_chain(before, run.events)
         forged = commit.SerializeToString()
         [head_bytes] = connection.execute("SELECT head FROM log").fetchone()
         head = decode_head(head_bytes)

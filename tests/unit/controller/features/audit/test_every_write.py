@@ -17,7 +17,7 @@ from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import AGENT_KEY, ATTESTATION, POLICY
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.root_key_rotation import sign_rotation
@@ -194,8 +194,8 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
 
     stream, key = StreamId("z", Origin(zone.name, "1"), Lane.TELEMETRY), Ed25519Signer.generate()
     events = [event_pb2.Event(hlc=1, subject="nodes/n9", inventory={}).SerializeToString()]
-    sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
-    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed)
+    signed = sign_chain(key, stream, 1, extend_chain(chain_start(stream), events))
+    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, signature=signed)
     await top.submit(lambda proposal: proposal.receive(zone.name, run))
     [batch] = (await check.call("ListUnappliedBatches")).batches
     await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=batch.name, decision="BATCH_DECISION_ACCEPT")
@@ -212,7 +212,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     )
     await check("GrantSigningKey", "grant", key.key_id, controller=zone.name, public_key=key.public_key)
     await check("RegisterChild", "register", key.key_id, domain_id="y", public_key=key.public_key)
-    await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
+    await check("RevokeController", "revoke", "stream_revoked", controller=zone.name)
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
     chain = [sign_rotation([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]

@@ -43,7 +43,7 @@ async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> No
         await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
         await top.receive_from(zone)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
-            await top.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer"))
+            await top.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.BatchSignature()}, "a-peer"))
         await top.stop()
         await top.start(top.state.validity.invalidations_to_preload())
 
@@ -72,7 +72,7 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     for number in range(remembered + 5):
         zone.write_policy(ZONE, "v1", subject=f"policies/p{number}", principal="controller:zone")
     root.receive_from(zone)
-    root.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer"))
+    root.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.BatchSignature()}, "a-peer"))
 
     arguments = (root.name, root.state.keys.verifier, root.root_signer.public_key)
     store, state = MemoryStore(), FederationState(*arguments, root.state.validity.preloaded)

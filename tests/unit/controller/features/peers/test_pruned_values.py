@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 
 from controller.errors.exceptions import JournalError
-from federation.events.aspects import NODE_SPEC, STREAM_SEALED
+from federation.events.aspects import NODE_SPEC, STREAM_REVOKED
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.storage.retention import prune_commits
 from federation.writes.stream_revocation import build_revocation, get_valid_positions
@@ -39,7 +39,7 @@ async def test_the_region_returns_a_value_that_the_root_has_pruned(tmp_path: Pat
         await root.submit(lambda p: [p.receive(region.name, run) for commit in commits for run in commit.runs])
 
         revocation = build_revocation(region.state, zone.name, "zone", positions, "stolen")
-        await region.write(Key("zone", "controllers/zone-control", STREAM_SEALED), revocation)
+        await region.write(Key("zone", "controllers/zone-control", STREAM_REVOKED), revocation)
         await replay(region)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
             await root.receive_from(region)

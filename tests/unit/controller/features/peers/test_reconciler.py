@@ -87,10 +87,10 @@ async def test_a_quarantined_run_is_audited_with_its_reason(top: Controller, zon
     [commit] = await zone.replica.read_commits(offset, 1)
     forged = event_pb2.Run()
     forged.CopyFrom(commit.runs[0])
-    forged.seal.signature = bytes(64)
+    forged.signature.value = bytes(64)
     await top.submit(lambda p: p.receive(zone.name, forged))
     [record] = await until(lambda: top.audited("run.quarantined"), "the audit")
-    assert record.reason == "SEAL_INVALID"
+    assert record.reason == "BATCH_SIGNATURE_INVALID"
     assert record.source == f"controller:{zone.name}"
     stream = StreamId("edge-zone-a1", Origin(zone.name, "1"), Lane.CONTROL)
     assert top.state.received(stream) == 0

@@ -1,4 +1,4 @@
-"""Tests the RPCs that seal event streams, grant signing keys and decide on unapplied runs."""
+"""Tests the RPCs that revoke event streams, grant signing keys and decide on unapplied runs."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 from controller.auth.caller import Caller
 from controller.pki.signing import Ed25519Signer
 from federation.errors import AuthorityError, DomainOutOfScope, InvalidWrite, NotFound, WrongState
-from federation.events.aspects import NODE_SPEC, STREAM_SEALED
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.aspects import NODE_SPEC, STREAM_REVOKED
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.incarnations import get_generation_end
@@ -47,13 +47,13 @@ async def tree(federation: Federation) -> Tree:
     return Tree(top, region, zone)
 
 
-def sealing(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
+def revoke_request(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
     fields.setdefault("controller", ZONE_CONTROL)
     fields.setdefault("reason", "taken over")
     return signing_key_pb2.RevokeControllerRequest(**fields)  # type: ignore[arg-type]
 
 
-async def test_seal_covers_all_applied_events(tree: Tree) -> None:
+async def test_revocation_covers_all_applied_events(tree: Tree) -> None:
     body = node_pb2.NodeSpec(display_name="x")
     for number in range(3):
         await tree.zone.submit(
@@ -61,13 +61,13 @@ async def test_seal_covers_all_applied_events(tree: Tree) -> None:
         )
     await tree.region.receive_from(tree.zone)
 
-    reply = await tree.region.api.revoke_controller(sealing(), as_caller())
+    reply = await tree.region.api.revoke_controller(revoke_request(), as_caller())
 
-    key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_SEALED)
-    sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
-    [end] = sealed.streams
+    key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_REVOKED)
+    revocation = tree.region.state.winner(key).body()  # type: ignore[union-attr]
+    [end] = revocation.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
-    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (get_generation_end("1"), 1, 0)
+    assert (revocation.incarnation, reply.stream_count, reply.voided_event_count) == (get_generation_end("1"), 1, 0)
     state = tree.region.state
     assert not state.validity.needs_rebuild
     [audited] = tree.region.audited("souverix.v1.SigningKeyService/RevokeController")
@@ -75,7 +75,7 @@ async def test_seal_covers_all_applied_events(tree: Tree) -> None:
 
 
 async def test_validate_only_writes_nothing(tree: Tree) -> None:
-    reply = await tree.region.api.revoke_controller(sealing(validate_only=True), as_caller())
+    reply = await tree.region.api.revoke_controller(revoke_request(validate_only=True), as_caller())
     assert not reply.HasField("receipt")
     assert tree.region.state.validity.restrictions.revoked_incarnation(ZONE_CONTROL) == ""
 
@@ -83,30 +83,30 @@ async def test_validate_only_writes_nothing(tree: Tree) -> None:
 @pytest.mark.parametrize(
     ("request_", "error"),
     [
-        (sealing(controller="nobody"), NotFound),
-        (sealing(controller="Not An Id"), InvalidWrite),
-        (sealing(reason=""), InvalidWrite),
-        (sealing(controller="global-control"), WrongState),
+        (revoke_request(controller="nobody"), NotFound),
+        (revoke_request(controller="Not An Id"), InvalidWrite),
+        (revoke_request(reason=""), InvalidWrite),
+        (revoke_request(controller="global-control"), WrongState),
     ],
 )
-async def test_invalid_seal_target_is_rejected(
+async def test_invalid_revocation_target_is_rejected(
     tree: Tree, request_: signing_key_pb2.RevokeControllerRequest, error: type[Exception]
 ) -> None:
     with pytest.raises(error):
         await tree.region.api.revoke_controller(request_, as_caller())
 
 
-async def test_only_the_parents_master_of_record_can_seal(tree: Tree) -> None:
+async def test_only_the_parents_master_of_record_can_revoke(tree: Tree) -> None:
     with pytest.raises((AuthorityError, DomainOutOfScope)):
-        await tree.zone.api.revoke_controller(sealing(), as_caller())
+        await tree.zone.api.revoke_controller(revoke_request(), as_caller())
 
 
-async def test_zone_cannot_forward_a_seal_or_grant_to_its_parent(tree: Tree) -> None:
+async def test_zone_cannot_forward_a_revocation_or_grant_to_its_parent(tree: Tree) -> None:
     """Whatever user it names: its word counts in its own subtree."""
     forged = Caller("user:admin", f"controller:{ZONE_CONTROL}", 5.0, (ZONE_CONTROL,))
     method = "/souverix.v1.SigningKeyService"
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
-    for name, request in (("RevokeController", sealing()), ("GrantSigningKey", grant)):
+    for name, request in (("RevokeController", revoke_request()), ("GrantSigningKey", grant)):
         with pytest.raises(DomainOutOfScope):
             await tree.region.host.local_calls.execute(f"{method}/{name}", request.SerializeToString(), forged)
     assert tree.region.audited(f"{method[1:]}/RevokeController")
@@ -141,7 +141,7 @@ def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
         stream=stream_to_message(stream),
         first_sequence=1,
         events=[event],
-        seal=seal(signer, stream, 1, extend_chain(chain_start(stream), [event])),
+        signature=sign_chain(signer, stream, 1, extend_chain(chain_start(stream), [event])),
     )
 
 
@@ -176,7 +176,7 @@ async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
 
 async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
     run = zone_run(tree, tree.zone.signer)
-    run.seal.signature = bytes(64)
+    run.signature.value = bytes(64)
     receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run))
     assert receipt is ReceiveResult.QUARANTINED
     [shown] = await held(tree.region)

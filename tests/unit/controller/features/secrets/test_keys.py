@@ -21,7 +21,7 @@ from controller.pki.key_store import KeyStore
 from controller.pki.secret_delivery import SecretDelivery
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
-from federation.events.aspects import STREAM_SEALED
+from federation.events.aspects import STREAM_REVOKED
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import records_pb2
@@ -219,8 +219,8 @@ async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: T
 
 async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree: Tree) -> None:
     root = tree["global"]
-    seal = records_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation="f")
-    await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)
+    stream_revocation = records_pb2.StreamRevocation(controller="zone-control", domain="zone", incarnation="f")
+    await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_REVOKED), stream_revocation)
     await until(lambda: count_exclusions(root.state, "global"), "the revocation")
     revocation = signing_key_pb2.RevokeControllerRequest(controller="a-control", reason="stolen")
     await root.stub.RevokeController(revocation, metadata=PRINCIPAL)

@@ -9,7 +9,7 @@ from federation.events.clock import hlc_to_ms
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import Existence
 from souverix.v1.node_pb2 import ActualState
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.revoked_tree import ZONE, Tree
 from tests.unit.federation.session_wire import connected
 
 

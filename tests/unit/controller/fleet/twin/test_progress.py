@@ -24,7 +24,7 @@ def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None
     merged_run = event_pb2.Run()
     merged_run.CopyFrom(valid_run)
     merged_run.events.extend(void_run.events)
-    merged_run.seal.CopyFrom(void_run.seal)
+    merged_run.signature.CopyFrom(void_run.signature)
     zone.now_ms = region.now_ms
     zone.receive(region.name, merged_run)
 

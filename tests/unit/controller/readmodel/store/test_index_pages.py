@@ -32,7 +32,7 @@ def append_pruned_runs(log: Log, sequences: range) -> list[int]:
     times_ms = [generator.getrandbits(40) for _ in sequences]
     for sequence, time_ms in zip(sequences, times_ms, strict=True):
         commit = event_pb2.Commit(offset=len(commits), time_ms=time_ms, runs=[PRUNED_RUN])
-        commit.runs[0].first_sequence = commit.runs[0].seal.sequence = sequence
+        commit.runs[0].first_sequence = commit.runs[0].signature.sequence = sequence
         commits.append(commit)
     log.hash_new()
     return times_ms

@@ -1,4 +1,4 @@
-"""Seals (authenticates) outgoing frames, so that an agent can detect frames that a relay has forged or modified."""
+"""Authenticates outgoing frames, so that an agent can detect frames that a relay has forged or modified."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from souverix.trust.keys import sign_with_tls_key
 Response = nodelink_pb2.ConnectResponse
 
 
-class Sealer:
-    """Seals the frames of one stream, in send order. `challenge` is the stream's first sealed frame."""
+class FrameAuthenticator:
+    """Authenticates the frames of one stream, in send order. `challenge` is the stream's first authenticated frame."""
 
     def __init__(self, credentials: Credentials, hello: nodelink_pb2.AgentHello, challenge: Response) -> None:
         """Completes the key exchange and signs the challenge.
@@ -34,16 +34,16 @@ class Sealer:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR, "exchange_key is not an X25519 key", REJECTED_RETRY_S
             ) from error
-        sealed_frame = nodelink_pb2.SealedFrame(
+        authenticated_frame = nodelink_pb2.AuthenticatedFrame(
             frame=encoded_frame,
-            seal=sign_with_tls_key(credentials.key, challenge_message(encoded_frame)),
+            proof=sign_with_tls_key(credentials.key, challenge_message(encoded_frame)),
             certificates=[
                 to_der(certificate) for certificate in credentials.certificates if certificate not in credentials.roots
             ],
         )
-        self.challenge = Response(sealed=sealed_frame)
+        self.challenge = Response(authenticated=authenticated_frame)
 
-    def seal(self, frame: Response) -> Response:
+    def authenticate(self, frame: Response) -> Response:
         """Adds an authentication tag to a frame. Frame types that a relay may generate itself are returned
         unchanged.
         """
@@ -51,4 +51,6 @@ class Sealer:
         if kind == "goodbye" or (kind == "heartbeat_ack" and not frame.heartbeat_ack.nonce):
             return frame
         encoded_frame = frame.SerializeToString()
-        return Response(sealed=nodelink_pb2.SealedFrame(frame=encoded_frame, seal=self._tags.next_tag(encoded_frame)))
+        return Response(
+            authenticated=nodelink_pb2.AuthenticatedFrame(frame=encoded_frame, proof=self._tags.next_tag(encoded_frame))
+        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from federation.events import aspects
 from federation.events.aspects import RUN_DECISION
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
@@ -83,7 +83,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
         stream=stream_to_message(stream),
         first_sequence=1,
         events=[event],
-        seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
+        signature=sign_chain(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
     assert taken(tree.region, run) is ReceiveResult.ACCEPTED
     tree.zone.change_key(tree.region)
@@ -101,8 +101,8 @@ def decide(
         incarnation=run.stream.incarnation,
         lane=run.stream.lane,
         first_sequence=run.first_sequence,
-        last_sequence=run.seal.sequence,
-        chain_hash=run.seal.chain_hash,
+        last_sequence=run.signature.sequence,
+        chain_hash=run.signature.chain_hash,
         decision=decision_,
         reason="an operator looked",
     )
