@@ -219,7 +219,7 @@ class AttestationScheduler:
             return
         nonce = secrets.token_bytes(DIGEST_BYTES)
         controller = self._replica.config.controller.id
-        attester = Attester(controller, link.node, link.source, link.run)
+        attester = Attester(controller, link.node, link.source, link.agent_instance_id)
         token, boot = link.session.token, read_known_boot(state, link.domain, link.node)
         self._challenges.add(Challenge(nonce, attester, token, now_s, trigger_ms, known_boot=boot))
         frame = nodelink_pb2.AttestationChallenge(nonce=nonce, boot_digest=boot.digest if boot else b"")

@@ -102,7 +102,7 @@ class ConnectivityRecorder:
         change = self._table.record_connect(
             link.node, link.domain, link.backlog_reports, now_s, link.handshake_rtt_s, link.connect_interval_s
         )
-        # For a scheduled connection, the relay and agent run ID are recorded when the connection closes.
+        # For a scheduled connection, the relay and agent instance ID are recorded when the connection closes.
         self._enqueue(change if change or link.connect_interval_s else self._detect_path_change(link, now_s))
 
     def record_replay_progress(self, link: Link, report_count: int) -> None:
@@ -124,7 +124,7 @@ class ConnectivityRecorder:
         )
         if link.has_completed_scheduled_connection():
             disconnect = Disconnect(VISIT_COMPLETE, "")
-        path = (_relay_id(link), link.run) if link.connect_interval_s else None
+        path = (_relay_id(link), link.agent_instance_id) if link.connect_interval_s else None
         self.record_disconnect(link.node, disconnect, next_connection_s, path)
 
     def record_disconnect(
@@ -136,7 +136,7 @@ class ConnectivityRecorder:
             node: The node ID.
             disconnect: Why the link closed.
             return_s: The monotonic time at which the next scheduled connection is due, if known.
-            path: For a scheduled connection, the relay ID and agent run ID of the closed link.
+            path: For a scheduled connection, the relay ID and agent instance ID of the closed link.
         """
         now_s = time.monotonic()
         measurements = self._table.get_measurements(node, now_s)
@@ -283,7 +283,7 @@ class ConnectivityRecorder:
         if recorded_link.relay != relay:
             reason = "path_changed"
             detail = f"connected through relay {relay}" if relay else "connected directly"
-        elif recorded_link.run != link.run:
+        elif recorded_link.agent_instance_id != link.agent_instance_id:
             reason, detail = "agent_restarted", "the agent restarted"
         else:
             return None
@@ -401,17 +401,23 @@ class ConnectivityRecorder:
                 continue
             key = Key(placement.domain, subject, LINK_STATE)
             recorded_link = key.read(proposal) or connectivity_pb2.LinkState()
-            recorded_path = (recorded_link.relay, recorded_link.run)
+            recorded_path = (recorded_link.relay, recorded_link.agent_instance_id)
             link = self._links.get(change.node)
-            relay, run = (_relay_id(link), link.run) if link is not None else path or recorded_path
+            relay, agent_instance_id = (
+                (_relay_id(link), link.agent_instance_id) if link is not None else path or recorded_path
+            )
             is_same_mode = recorded_link.mode == int(change.mode)
             is_scheduled = is_same_mode and change.mode is Mode.EDGE_CACHED
-            if is_same_mode and not is_scheduled and (relay, run) == recorded_path:
+            if is_same_mode and not is_scheduled and (relay, agent_instance_id) == recorded_path:
                 continue
             message = _build_link_state(change, 0 if is_scheduled else coalesced_count)
             if is_scheduled:
                 message.since.CopyFrom(recorded_link.since)
-            message.previous_mode, message.relay, message.run = recorded_link.mode, relay, run
+            message.previous_mode, message.relay, message.agent_instance_id = (
+                recorded_link.mode,
+                relay,
+                agent_instance_id,
+            )
             proposal.write(*key, message, principal=f"controller:{proposal.identity.controller}")
 
 

@@ -39,7 +39,7 @@ class PendingChange(NamedTuple):
     change: ModeChange
     #: Earlier changes that were not recorded because of the rate limit.
     coalesced: int = 0
-    #: The relay ID and agent run ID of a link that may have closed before they could be recorded.
+    #: The relay ID and agent instance ID of a link that may have closed before they could be recorded.
     path: tuple[str, str] | None = None
 
 

@@ -1,7 +1,7 @@
 """Detects a node certificate that is in use at two controllers at the same time.
 
 A single connection attempt proves nothing: the agent may be misconfigured, or unable to reach its own controller. A
-duplicate is only reported if two attempts are far apart in time, and a different agent run stayed connected to the
+duplicate is only reported if two attempts are far apart in time, and a different agent instance stayed connected to the
 node's own controller throughout. Times are monotonic seconds.
 """
 
@@ -30,8 +30,8 @@ _CONNECTED_MODES = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CO
 
 class _Sighting(NamedTuple):
     at_s: float
-    run: str
-    #: HLC timestamp of the link record that shows a different agent run at the node's own controller.
+    agent_instance_id: str
+    #: HLC timestamp of the link record that shows a different agent instance at the node's own controller.
     hlc: int
 
 
@@ -41,7 +41,7 @@ class DuplicateAgents:
     def __init__(self) -> None:
         self._sightings: OrderedDict[str, _Sighting] = OrderedDict()
 
-    def is_duplicate(self, state_view: StateView, domain: str, node: str, run: str, now_s: float) -> bool:
+    def is_duplicate(self, state_view: StateView, domain: str, node: str, agent_instance_id: str, now_s: float) -> bool:
         """Records a connection attempt, and returns whether it proves that the node has a second agent.
 
         Only call this while the node's own controller is reachable, or the link record may be stale.
@@ -50,16 +50,19 @@ class DuplicateAgents:
             state_view: The replicated state to read.
             domain: The node's domain.
             node: The node ID.
-            run: The run ID of the connecting agent, which changes whenever the agent restarts.
+            agent_instance_id: The instance ID of the connecting agent, which changes whenever the agent restarts.
             now_s: The current monotonic time.
         """
         write = state_view.winner(Key(domain, f"nodes/{node}", LINK_STATE))
-        if write is None or not _is_other_run_connected(write.body(), run):
+        if write is None or not _is_other_instance_connected(write.body(), agent_instance_id):
             self._sightings.pop(node, None)
             return False
         first_sighting = self._sightings.get(node)
-        if first_sighting is None or (first_sighting.run, first_sighting.hlc) != (run, write.hlc):
-            self._sightings[node] = _Sighting(now_s, run, write.hlc)
+        if first_sighting is None or (first_sighting.agent_instance_id, first_sighting.hlc) != (
+            agent_instance_id,
+            write.hlc,
+        ):
+            self._sightings[node] = _Sighting(now_s, agent_instance_id, write.hlc)
             while len(self._sightings) > MAX_TRACKED_NODES:
                 self._sightings.popitem(last=False)
             return False
@@ -68,5 +71,5 @@ class DuplicateAgents:
         return now_s - first_sighting.at_s >= MIN_SIGHTING_GAP_S + is_high_latency * (MAX_SILENCE_S + MAX_CONNECT_S)
 
 
-def _is_other_run_connected(link: connectivity_pb2.LinkState, run: str) -> bool:
-    return link.mode in _CONNECTED_MODES and link.run not in ("", run)
+def _is_other_instance_connected(link: connectivity_pb2.LinkState, agent_instance_id: str) -> bool:
+    return link.mode in _CONNECTED_MODES and link.agent_instance_id not in ("", agent_instance_id)

@@ -34,7 +34,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.secret_values import P256_BYTES, X25519_BYTES
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
 
-#: Maximum size of a source ID, run ID or agent version. Souverix agents send UUIDs and release numbers.
+#: Maximum size of a source ID, instance ID or agent version. Souverix agents send UUIDs and release numbers.
 MAX_ID_BYTES = 128
 
 #: Maximum size of a secret encryption key, including its certificate chain. Four certificates take about 3 KiB.
@@ -89,8 +89,8 @@ async def next_frame(requests: AsyncIterator[Any], kind: str) -> Any:
 def check_hello(hello: nodelink_pb2.AgentHello) -> None:
     """Raises `ConnectionRejected` if a hello frame is malformed."""
     check_names(hello.node, hello.source, hello.agent_version)
-    if not hello.run or len(hello.run.encode()) > MAX_ID_BYTES:
-        _reject(f"invalid hello frame: the run field must be 1 to {MAX_ID_BYTES} bytes long")
+    if not hello.agent_instance_id or len(hello.agent_instance_id.encode()) > MAX_ID_BYTES:
+        _reject(f"invalid hello frame: agent_instance_id must be 1 to {MAX_ID_BYTES} bytes long")
     if len(hello.public_key) != PUBLIC_KEY_BYTES:
         _reject(f"invalid hello frame: public_key must be {PUBLIC_KEY_BYTES} bytes long (Ed25519)")
 

@@ -87,7 +87,7 @@ class Link:
         node: str,
         domain: str,
         source: str,
-        run: str,
+        agent_instance_id: str,
         session: NodeSession,
         fence: nodelink_pb2.Fence,
         now_s: float,
@@ -97,7 +97,7 @@ class Link:
         self.node = node
         self.domain = domain
         self.source = source
-        self.run = run
+        self.agent_instance_id = agent_instance_id
         self.session = session
         self.fence = fence
         #: The agent's address.

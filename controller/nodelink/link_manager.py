@@ -141,7 +141,7 @@ class LinkManager:
     def evict_previous_link(self, hello: nodelink_pb2.AgentHello, attempt: ConnectionAttempt) -> None:
         """Prepares for a new link by closing the node's previous link, if any.
 
-        A connection from the same agent run always replaces the previous link. An agent uses one stream at a time,
+        A connection from the same agent instance always replaces the previous link. An agent uses one stream at a time,
         directly or through a relay, so it has already abandoned the previous stream.
 
         Raises:
@@ -149,8 +149,11 @@ class LinkManager:
         """
         existing_link, now_s = self.links.get(hello.node), attempt.at_s
         if existing_link is not None:
-            same_run = (existing_link.run, existing_link.source) == (hello.run, hello.source)
-            if self.links.is_alive(existing_link, now_s) and not same_run:
+            same_instance = (existing_link.agent_instance_id, existing_link.source) == (
+                hello.agent_instance_id,
+                hello.source,
+            )
+            if self.links.is_alive(existing_link, now_s) and not same_instance:
                 existing_link.duplicate_attempt = attempt
                 self._contested_nodes.add(hello.node)
                 # Probe the old connection. If the host has rebooted, the connection is reset long before it would time
@@ -165,7 +168,7 @@ class LinkManager:
                     "connection to time out",
                     max(1.0, wait_s),
                 )
-            if same_run:
+            if same_instance:
                 path = f"through relay {attempt.relay}" if attempt.relay else "directly"
                 message = f"node {existing_link.node} has reconnected {path}"
                 existing_link.close(nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False)

@@ -221,7 +221,7 @@ class SuspendedReplays:
 
 
 def build_backlog_evidence(
-    progress: StagingProgress, chunk: nodelink_pb2.ReplayChunk, public_key: bytes, run: str = ""
+    progress: StagingProgress, chunk: nodelink_pb2.ReplayChunk, public_key: bytes, agent_instance_id: str = ""
 ) -> reconnect_pb2.BacklogEvidence:
     """Builds the evidence for a rejected chunk. It contains hashes and counts, but no report content.
 
@@ -233,7 +233,7 @@ def build_backlog_evidence(
         head = chain_next(head, encoded_report)
     return reconnect_pb2.BacklogEvidence(
         agent_source=progress.source,
-        run=run,
+        agent_instance_id=agent_instance_id,
         key_id=compute_key_id(public_key),
         first_report=progress.first,
         reports_staged=progress.reports,

@@ -65,8 +65,8 @@ from souverix.v1 import node_pb2, replica_pb2
 
 T = TypeVar("T")
 
-RUN_ID_BYTES = 8
-"""Number of random bytes in a run ID, which distinguishes each start of a node's agent."""
+INSTANCE_ID_BYTES = 8
+"""Number of random bytes in a instance ID, which distinguishes each start of a node's agent."""
 
 
 class Agent:
@@ -127,7 +127,7 @@ class Agent:
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
-        self.run_id = secrets.token_hex(RUN_ID_BYTES)
+        self.agent_instance_id = secrets.token_hex(INSTANCE_ID_BYTES)
         # Per-stream state, reset for each connection.
         self._authenticator: Authenticator | None = None
         self._welcome = nodelink_pb2.Welcome()
@@ -175,7 +175,7 @@ class Agent:
             configuration,
             self._components,
             clock,
-            self.run_id,
+            self.agent_instance_id,
             settings,
             credentials,
             ready=self._on_attested,
@@ -381,7 +381,7 @@ class Agent:
             case effects.SendProof():
                 credentials = self._credentials() if self._credentials else None
                 node, key = self._settings.node, self._encryption_key
-                proof = await build_proof(send, node, self.run_id, self._identity, key, credentials)
+                proof = await build_proof(send, node, self.agent_instance_id, self._identity, key, credentials)
                 return _build_request(proof=proof)
             case effects.SendReplayChunk():
                 return _build_request(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
@@ -450,7 +450,7 @@ class Agent:
             oldest_report=self._backlog.oldest,
             clock=timestamp(self._clock.wall_us()),
             public_key=self._identity.public_key,
-            run=self.run_id,
+            agent_instance_id=self.agent_instance_id,
             held_commands=self._ledger.list_outstanding_ids(),
             has_desired_state=self._applier.has_desired_state,
             desired_state_digest=self._applier.desired_state_digest,

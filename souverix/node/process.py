@@ -110,7 +110,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         certificate,
                         address_book.enrollment,
                         sign,
-                        agent.run_id,
+                        agent.agent_instance_id,
                         rejection_event.set,
                         stop.restart,
                     )

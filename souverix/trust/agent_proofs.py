@@ -51,25 +51,27 @@ NOT_INSPECTED = b"\xff" * DIGEST_BYTES
 
 
 class Attester(NamedTuple):
-    """Identifies the author of an attestation statement: one run of a node's agent, connected to one controller."""
+    """Identifies the author of an attestation statement: one instance of a node's agent, connected to one
+    controller.
+    """
 
     controller: str
     node: str
     source: str
-    run: str
+    agent_instance_id: str
 
 
-def proof_message(controller: str, node: str, source: str, run: str, nonce: bytes) -> bytes:
+def proof_message(controller: str, node: str, source: str, agent_instance_id: str, nonce: bytes) -> bytes:
     """Builds the message that an agent signs to prove possession of the node's key.
 
     Args:
         controller: The controller ID. Prevents an intermediary from replaying the proof to another controller.
         node: The node ID.
         source: The ID of the agent's state directory.
-        run: The ID of the agent process.
+        agent_instance_id: The ID of the agent process.
         nonce: The controller's challenge.
     """
-    return PROOF_TAG + _encode_parts(controller, node, source, run) + nonce
+    return PROOF_TAG + _encode_parts(controller, node, source, agent_instance_id) + nonce
 
 
 def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
@@ -79,13 +81,13 @@ def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
 
 
 def build_key_binding_message(
-    controller: str, node: str, source: str, run: str, public_key: bytes, nonce: bytes
+    controller: str, node: str, source: str, agent_instance_id: str, public_key: bytes, nonce: bytes
 ) -> bytes:
     """Builds the message that binds the agent's `public_key` to the node certificate, whose key signs it.
 
     The other arguments are the same as for `proof_message`, and restrict the signature to one controller and handshake.
     """
-    return KEY_BINDING_TAG + _encode_parts(controller, node, source, run, public_key) + nonce
+    return KEY_BINDING_TAG + _encode_parts(controller, node, source, agent_instance_id, public_key) + nonce
 
 
 def encryption_key_message(node: str, public_key: bytes) -> bytes:

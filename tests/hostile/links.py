@@ -29,7 +29,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
 from tests.components import running_app
 
-NODE, SOURCE, RUN, CONTROLLER = "n1", "s1", "r1", "edge-zone-a1-control"
+NODE, SOURCE, INSTANCE_ID, CONTROLLER = "n1", "s1", "r1", "edge-zone-a1-control"
 TOKEN, NONCE = b"t" * 16, b"n" * 32
 REPORTS = 6
 
@@ -139,13 +139,13 @@ def originals() -> dict[str, bytes]:
     hello = nodelink_pb2.AgentHello(
         node=NODE,
         source=SOURCE,
-        run=RUN,
+        agent_instance_id=INSTANCE_ID,
         agent_version="1.0",
         public_key=_KEY.public_key,
         backlog_reports=REPORTS,
         oldest_report=1,
     )
-    signed = _KEY.sign(proof_message(CONTROLLER, NODE, SOURCE, RUN, NONCE))
+    signed = _KEY.sign(proof_message(CONTROLLER, NODE, SOURCE, INSTANCE_ID, NONCE))
     batch = _chunk(custody_message)
     buffered_reports = relay_pb2.BufferedReports(node=NODE, source=SOURCE, batch=batch)
     messages: dict[str, Message] = {
@@ -282,12 +282,12 @@ def _judge_hello(hello: nodelink_pb2.AgentHello) -> str:
 
 def is_proof(hello: nodelink_pb2.AgentHello, proof: nodelink_pb2.AgentProof) -> bool:
     """Returns whether a proof is signed with the node's bound key, for this handshake and the nonce `NONCE`."""
-    message = proof_message(CONTROLLER, hello.node, hello.source, hello.run, NONCE)
+    message = proof_message(CONTROLLER, hello.node, hello.source, hello.agent_instance_id, NONCE)
     return _VERIFIER.verify(PUBLIC_KEY, message, proof.signature)
 
 
 def _judge_proof(proof: nodelink_pb2.AgentProof) -> str:
-    hello = nodelink_pb2.AgentHello(node=NODE, source=SOURCE, run=RUN)
+    hello = nodelink_pb2.AgentHello(node=NODE, source=SOURCE, agent_instance_id=INSTANCE_ID)
     return "ACCEPTED" if is_proof(hello, proof) else "PROOF_FAILED"
 
 

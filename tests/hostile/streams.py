@@ -129,7 +129,7 @@ def _foreign_words(hello: bytes) -> Iterator[bytes]:
     for field, value in (
         ("node", "n2"),
         ("source", "s2"),
-        ("run", "r2"),
+        ("agent_instance_id", "r2"),
         ("public_key", bytes(32)),
         ("public_key", b""),
     ):
@@ -154,7 +154,7 @@ def _meaning(data: bytes) -> object:
         match request.WhichOneof("kind"):
             case "hello":
                 hello = request.hello
-                said.append((hello.node, hello.source, hello.run, hello.public_key))
+                said.append((hello.node, hello.source, hello.agent_instance_id, hello.public_key))
             case "proof":
                 said.append(request.proof.signature)
             case "replay_chunk":

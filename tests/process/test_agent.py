@@ -357,7 +357,7 @@ def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.
         agent_version="0",
         source=uuid.uuid4().hex,
         public_key=Ed25519Signer.generate().public_key,
-        run=uuid.uuid4().hex,
+        agent_instance_id=uuid.uuid4().hex,
     )
     own = TrustFiles.in_directory(federation.certificates.leaf(domain, Kind.NODE, node)).read()
     tls = ClientTls.from_credentials(own, own.controller_name())

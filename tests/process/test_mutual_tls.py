@@ -206,7 +206,9 @@ async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.Con
     """The answer to an agent that calls itself a node, with the certificate of a directory."""
     credentials = TrustFiles.in_directory(directory).read()
     tls = ClientTls.from_credentials(credentials, get_node_server_name(credentials.controller_name()))
-    hello = nodelink_pb2.AgentHello(node=node, source="made-up", run="made-up", public_key=bytes(32), agent_version="1")
+    hello = nodelink_pb2.AgentHello(
+        node=node, source="made-up", agent_instance_id="made-up", public_key=bytes(32), agent_version="1"
+    )
     async with open_channel(address, (), tls) as channel:
         call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect(timeout=DEADLINE_S)
         await call.write(nodelink_pb2.ConnectRequest(hello=hello))

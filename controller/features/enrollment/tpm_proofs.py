@@ -21,8 +21,8 @@ MAX_ENDORSEMENT_KEYS = 4
 #: policy takes about 330 bytes.
 MAX_KEY_BYTES = 512
 
-#: Maximum length of an agent's run ID, which matches the limit for hello frames.
-MAX_RUN_BYTES = 128
+#: Maximum length of an agent's instance ID, which matches the limit for hello frames.
+MAX_INSTANCE_ID_BYTES = 128
 
 
 class ParsedTpmClaim:
@@ -47,7 +47,7 @@ class ParsedTpmClaim:
         self.secrets_key = _parse_key(claim.secrets_key, KeyKind.DECRYPTION)
         if claim.node:
             check_id(claim.node, "node")
-        check_text(claim.run, "run", MAX_RUN_BYTES)
+        check_text(claim.agent_instance_id, "agent_instance_id", MAX_INSTANCE_ID_BYTES)
 
     def create_credentials(self, challenge_key: bytes, nonce: bytes) -> list[join_pb2.TpmCredential]:
         """Creates a credential challenge for each endorsement key, derived from the secret `challenge_key`."""

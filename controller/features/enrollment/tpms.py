@@ -141,7 +141,7 @@ class TpmEnrollments(ServicePart):
             self._has_agent_key(message, request) or self._has_certificate(message, request),
             tokens.parse_token(message.token) if message.token else None,
             source,
-            message.run,
+            message.agent_instance_id,
         )
 
     def _has_agent_key(self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
@@ -212,17 +212,19 @@ class TpmEnrollments(ServicePart):
             check_can_create_nodes(self._replica)
         return decision
 
-    def _is_other_agent_active(self, node: str, after_ms: int, ignored_runs: Sequence[str]) -> bool:
-        """Returns whether an agent process whose run ID is not in `ignored_runs` was seen after `after_ms`."""
+    def _is_other_agent_active(self, node: str, after_ms: int, ignored_instance_ids: Sequence[str]) -> bool:
+        """Returns whether an agent process whose instance ID is not in `ignored_instance_ids` was seen after
+        `after_ms`.
+        """
         link = self._links.get(node)
         if link is not None:
             last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
-            return link.run not in ignored_runs and last_seen_ms > after_ms
+            return link.agent_instance_id not in ignored_instance_ids and last_seen_ms > after_ms
         placement = find_node_placement(self._state, f"nodes/{node}", self._own_domain)
         link_state = None if placement is None else LINK_STATE.read(self._state, placement.domain, f"nodes/{node}")
         return (
             link_state is not None
-            and link_state.run not in ignored_runs
+            and link_state.agent_instance_id not in ignored_instance_ids
             and link_state.last_seen_time.ToMilliseconds() > after_ms
         )
 

@@ -256,7 +256,11 @@ def _fill_statement(entry: attestation_pb2.NodeAttestation, measurements: Measur
     entry.ClearField("node_time")
     if measurements.node_ms is not None:
         entry.node_time.FromMilliseconds(measurements.node_ms)
-    entry.scheme, entry.public_key, entry.run = (measurements.scheme, measurements.public_key, measurements.run)
+    entry.scheme, entry.public_key, entry.agent_instance_id = (
+        measurements.scheme,
+        measurements.public_key,
+        measurements.agent_instance_id,
+    )
 
 
 def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationVerdict) -> None:

@@ -60,7 +60,7 @@ class Measurements:
     registers: dict[str, str]
     scheme: str
     public_key: bytes
-    run: str
+    agent_instance_id: str
     #: The node's clock in milliseconds since the epoch, or None if the timestamp is missing or invalid.
     node_ms: int | None
     #: Returns the measured parts of a register, as (name, digest). Needed only for registers with findings.
@@ -103,7 +103,7 @@ def extract_measurements(
         {register.name: format_digest(register.value) for register in statement.registers},
         statement.scheme,
         statement.public_key,
-        attester.run,
+        attester.agent_instance_id,
         _get_node_ms(statement),
         lambda name: _measured_parts(statement, name),
         tpm,

@@ -85,7 +85,7 @@ class TpmApplicant(NamedTuple):
     has_disk_key: bool
     token: tokens.PresentedToken | None
     source: str
-    run: str
+    agent_instance_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +98,8 @@ class TpmJoinContext:
     is_open: bool
     #: Returns whether an endorsement key list reserves a node name.
     lists_node: Callable[[str], bool]
-    #: Given a node, a time (ms since the epoch) and agent run IDs, returns whether any other agent run has been seen on
-    #: the node since that time.
+    #: Given a node, a time (ms since the epoch) and agent instance IDs, returns whether any other agent instance has
+    #: been seen on the node since that time.
     was_seen_since: Callable[[str, int, Sequence[str]], bool]
 
 
@@ -475,11 +475,11 @@ class TpmJoinEvaluator:
 
     def _is_clone(self, request: Record) -> bool:
         """Returns whether the request comes from a cloned disk, as shown by the original node still being active."""
-        # Exclude the requesting agent runs: if a TPM is replaced under a running agent, the agent's old connection
+        # Exclude the requesting agent instances: if a TPM is replaced under a running agent, the agent's old connection
         # stays active.
-        runs = (request.tpm.run, self._applicant.run)
+        instance_ids = (request.tpm.agent_instance_id, self._applicant.agent_instance_id)
         return self._case == tpm_pb2.TPM_CASE_REPLACED and self._context.was_seen_since(
-            self._node, request.request_time.ToMilliseconds(), runs
+            self._node, request.request_time.ToMilliseconds(), instance_ids
         )
 
     def _is_approved_clone(self) -> bool:
@@ -513,7 +513,7 @@ class TpmJoinEvaluator:
                 manufacturer_error=self._manufacturer.error,
                 case=self._case,
                 wait_reason=wait_reason,
-                run=applicant.run,
+                agent_instance_id=applicant.agent_instance_id,
                 needs_approval=self._token is not None and self._token.spec.needs_approval,
             ),
         )

@@ -263,7 +263,7 @@ class AgentSession:
             hello.node,
             placement.domain,
             hello.source,
-            hello.run,
+            hello.agent_instance_id,
             self._session,
             link_manager.fence(placement.epoch),
             now_s,

@@ -124,7 +124,7 @@ class Identification:
         """Verifies the agent's response to the challenge. Raises `ConnectionRejected` if any check fails."""
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
-        fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
+        fields = (self._link_manager.controller, hello.node, hello.source, hello.agent_instance_id)
         key_id = compute_key_id(hello.public_key)
         message = proof_message(*fields, nonce)
         if hello.exchange_key:
@@ -145,7 +145,7 @@ class Identification:
     ) -> None:
         """Verifies that the agent key is bound to a valid certificate for the claimed node."""
         hello, key_id = self.hello, compute_key_id(self.hello.public_key)
-        fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
+        fields = (self._link_manager.controller, hello.node, hello.source, hello.agent_instance_id)
         self._has_node_credential |= hello.public_key == pinned_key(
             self._link_manager.replica.state, placement.domain, hello.node
         )
@@ -290,8 +290,8 @@ class Identification:
             return
         if get_current_freshness(link_manager.replica).is_reachable(placement.domain) is not True:
             return
-        state_view, run = link_manager.replica.state, self.hello.run
-        if not link_manager.duplicate_agents.is_duplicate(state_view, placement.domain, node, run, now_s):
+        state_view, agent_instance_id = link_manager.replica.state, self.hello.agent_instance_id
+        if not link_manager.duplicate_agents.is_duplicate(state_view, placement.domain, node, agent_instance_id, now_s):
             return
         other_controller = delivering_controller(link_manager.replica.state.authority, placement.domain)
         incident = reconnect_pb2.ReconnectIncident(

@@ -99,7 +99,7 @@ class Reconnect:
                 staging.verify_final_signature(chunk, self.link.session.token, self._is_signed)
                 result.set_result(chunk.remaining_reports)
         except BacklogViolation as violation:
-            self._evidence = build_backlog_evidence(progress, chunk, self._public_key, self.link.run)
+            self._evidence = build_backlog_evidence(progress, chunk, self._public_key, self.link.agent_instance_id)
             result.set_result(violation)
 
     async def commit_reports(self) -> None:

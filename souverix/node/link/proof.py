@@ -27,7 +27,7 @@ from souverix.v1.reconnect_pb2 import EncryptionKey
 async def build_proof(
     send: SendProof,
     node: str,
-    run: str,
+    agent_instance_id: str,
     identity: AgentIdentity,
     secrets_key: Callable[[], bytes | None],
     credentials: Credentials | None,
@@ -38,7 +38,7 @@ async def build_proof(
     On a node without a TPM, `secrets_key` returns the public key for encrypting secrets, or None. Raises
     StateUnavailable if TPM signing fails.
     """
-    fields = (send.controller, node, identity.source, run)
+    fields = (send.controller, node, identity.source, agent_instance_id)
     key_binding = build_key_binding_message(*fields, identity.public_key, send.nonce)
     message = proof_message(*fields, send.nonce)
     if credentials is not None and credentials.tpm_keys is not None:

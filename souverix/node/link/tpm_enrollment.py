@@ -67,8 +67,8 @@ class TpmEnrollment:
     token: str = ""
     #: Signs with the agent key. None if the node has no agent key.
     sign_as_agent: Sign | None = None
-    #: The requesting agent's run ID. Empty if the request comes from a CLI command.
-    run: str = ""
+    #: The requesting agent's instance ID. Empty if the request comes from a CLI command.
+    agent_instance_id: str = ""
 
     @property
     def pending_file(self) -> Path:
@@ -126,7 +126,7 @@ class TpmEnrollment:
             node=node,
             token=self.token,
             certificate=to_der(file_credentials.leaf) if file_credentials else b"",
-            run=self.run,
+            agent_instance_id=self.agent_instance_id,
         ).SerializeToString()
         start_request = join_pb2.BeginTpmEnrollmentRequest(claim=claim)
         challenge = await call_join_method(controller.route, stub.BeginTpmEnrollment, start_request)

@@ -37,7 +37,7 @@ class TpmWatch:
     certificate: AgentCertificate
     enrollment: Sequence[str]
     sign_as_agent: Sign
-    run_id: str
+    agent_instance_id: str
     on_rejected: Callable[[], None]
     restart: Callable[[], None]
 
@@ -94,7 +94,7 @@ class TpmWatch:
                 addresses=self.enrollment,
                 trust=old_credentials,
                 sign_as_agent=self.sign_as_agent,
-                run=self.run_id,
+                agent_instance_id=self.agent_instance_id,
             ).request_certificate()
             if isinstance(outcome, PendingApproval):
                 self._log.warning("tpm_approval_pending", detail=outcome.message)

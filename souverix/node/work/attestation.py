@@ -63,7 +63,7 @@ class Attestations:
     configuration: ConfigurationStore
     components: Components
     clock: Clock
-    run_id: str
+    agent_instance_id: str
     settings: Settings
     credentials: Callable[[], Credentials] | None
     ready: Callable[[bytes], None]
@@ -106,7 +106,7 @@ class Attestations:
     async def _build_statement(
         self, controller: str, challenge: AttestationChallenge, stop: asyncio.Event
     ) -> AttestationStatement:
-        attester = Attester(controller, self.identity.node, self.identity.source, self.run_id)
+        attester = Attester(controller, self.identity.node, self.identity.source, self.agent_instance_id)
         statement = AttestationStatement(nonce=challenge.nonce, time=timestamp(self.clock.wall_us()))
         # Read outside the worker thread, because the database may only be used from this thread.
         configuration = await self._measure_configuration()

@@ -121,7 +121,7 @@ def test_describe_shows_the_remainder_of_a_rejected_backlog() -> None:
             reason="CHAIN_BROKEN",
             relay="relay-1",
             backlog=reconnect_pb2.BacklogEvidence(
-                run="r1", chunk=3, chunk_digest=b"\xaa" * 32, chain_claimed=b"\xbb" * 32
+                agent_instance_id="r1", chunk=3, chunk_digest=b"\xaa" * 32, chain_claimed=b"\xbb" * 32
             ),
         )
     )

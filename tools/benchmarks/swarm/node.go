@@ -20,7 +20,7 @@ import (
 
 // What nodes.py says of a node. Messages are serialised.
 type description struct {
-	ID, Source, Run                        string
+	ID, Source, Instance                   string
 	Identity                               []byte // key and certificates in PEM
 	Hello, EncryptionKey, State, Inventory []byte
 }

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.agent import RUN_ID_BYTES
+from souverix.node.agent import INSTANCE_ID_BYTES
 from souverix.node.clock import US_PER_S, duration, timestamp
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.storage.identity import SOURCE_BYTES
@@ -56,7 +56,7 @@ def description(number: int, authority: IssuingCa) -> dict[str, str]:
         node=node,
         agent_version=AGENT_VERSION,
         source=secrets.token_hex(SOURCE_BYTES),
-        run=secrets.token_hex(RUN_ID_BYTES),
+        agent_instance_id=secrets.token_hex(INSTANCE_ID_BYTES),
         resumption={},
         handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
     )
@@ -73,7 +73,7 @@ def description(number: int, authority: IssuingCa) -> dict[str, str]:
     return {
         "ID": node,
         "Source": hello.source,
-        "Run": hello.run,
+        "Instance": hello.agent_instance_id,
         "Identity": as_text(keys.to_pem(key) + certificates.to_pem(chain)),
     } | {name: as_text(message.SerializeToString()) for name, message in messages.items()}
 

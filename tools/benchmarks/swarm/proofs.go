@@ -45,7 +45,7 @@ func digest(raw []byte) []byte {
 func (n *node) publicKey() []byte { return n.key.Public().(ed25519.PublicKey) }
 
 func (n *node) proof(controller string, nonce []byte) *agent.AgentProof {
-	fields := parts(controller, n.ID, n.Source, n.Run)
+	fields := parts(controller, n.ID, n.Source, n.Instance)
 	bound := digest(tagged("voucher.v1", fields, parts(n.publicKey()), nonce))
 	binding := &agent.KeyBinding{
 		Certificate: n.certificate.Certificate[0],

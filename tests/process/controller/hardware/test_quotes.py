@@ -56,7 +56,7 @@ from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import until
 
 RULES = [{"register": each} for each in BOOT_RULES]
-ATTESTER = Attester(CONTROLLER, "n1", "s1", "run-1")
+ATTESTER = Attester(CONTROLLER, "n1", "s1", "instance-1")
 
 
 class Machine:
@@ -90,7 +90,10 @@ class Machine:
         return await self.connect(controller)
 
     async def connect(self, controller: Controller) -> Any:
-        self.controller, self.agent = controller, ScriptedAgent(controller, run=ATTESTER.run)
+        self.controller, self.agent = (
+            controller,
+            ScriptedAgent(controller, agent_instance_id=ATTESTER.agent_instance_id),
+        )
         await demand(controller)
         await self.agent.greet()
         return await self.answer()
@@ -106,7 +109,7 @@ class Machine:
         """Answers the next challenge, and returns the record, which must change."""
         before = recorded(self.controller)
         challenge = (await self.agent.hear("attestation_challenge")).attestation_challenge
-        attester = ATTESTER._replace(run=self.agent.run)
+        attester = ATTESTER._replace(agent_instance_id=self.agent.agent_instance_id)
         self.sent = await self.quoted(challenge.nonce, challenge.boot_digest, attester)
         await self.agent.say(attestation=self.sent)
         await until(lambda: recorded(self.controller) != before)

@@ -293,7 +293,7 @@ async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
 async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(site: Site) -> None:
     node = await site.bound()
     copy, repaired = await node.copy_disk(), await node.copy_disk()
-    repaired.run = node.run
+    repaired.agent_instance_id = node.agent_instance_id
     for machine in (copy, repaired, copy):
         assert "replaced or the disk was cloned" in await machine.enroll()
     assert copy.items() == [kinds.TPM_REPLACED]

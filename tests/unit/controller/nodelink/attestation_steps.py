@@ -49,18 +49,18 @@ async def challenge_to(agent: ScriptedAgent) -> bytes:
 
 
 def statement(
-    nonce: bytes, node: str, source: str, run: str, digest: bytes = SOUND, key: Ed25519Signer = ATTESTER
+    nonce: bytes, node: str, source: str, agent_instance_id: str, digest: bytes = SOUND, key: Ed25519Signer = ATTESTER
 ) -> nodelink_pb2.AttestationStatement:
     said = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
     said.time.FromDatetime(utc_now())
     register = said.registers.add(name="program", value=extend_register([digest]))
     register.events.add(name="main.py", digest=digest)
-    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))
+    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, agent_instance_id)))
     return said
 
 
 def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
-    return statement(nonce, agent.node, agent.source, agent.run, **fields)
+    return statement(nonce, agent.node, agent.source, agent.agent_instance_id, **fields)
 
 
 def recorded(controller: Controller, node: str = "n1") -> Any:

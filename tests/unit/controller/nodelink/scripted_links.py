@@ -38,7 +38,7 @@ class ScriptedAgent:
         source: str = "s1",
         *,
         key: Ed25519Signer | None = None,
-        run: str = "",
+        agent_instance_id: str = "",
         shown: Credentials | None = None,
         vouching: Credentials | None = None,
     ) -> None:
@@ -47,7 +47,7 @@ class ScriptedAgent:
         self.node = node
         self.source = source
         self.key = key or key_of(node)
-        self.run = run or uuid.uuid4().hex
+        self.agent_instance_id = agent_instance_id or uuid.uuid4().hex
         self.token = b""
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(controller.channel_as(shown))
         self.call = stub.Connect()
@@ -56,7 +56,7 @@ class ScriptedAgent:
         await self.call.write(nodelink_pb2.ConnectRequest(**frame))
 
     def hello(self, **fields: Any) -> nodelink_pb2.AgentHello:
-        fields = {"source": self.source, "run": self.run, **fields}
+        fields = {"source": self.source, "agent_instance_id": self.agent_instance_id, **fields}
         fields.setdefault("public_key", self.key.public_key)
         return nodelink_pb2.AgentHello(node=self.node, **fields)
 
@@ -77,7 +77,7 @@ class ScriptedAgent:
         return welcome
 
     def proof(self, challenge: nodelink_pb2.ConnectResponse) -> nodelink_pb2.AgentProof:
-        words = (challenge.fence.controller, self.node, self.source, self.run)
+        words = (challenge.fence.controller, self.node, self.source, self.agent_instance_id)
         return proof_of(self.key, self.vouching, words, challenge.challenge.nonce)
 
     async def replay(self, first: int, *reports: nodelink_pb2.Report) -> None:
@@ -198,13 +198,13 @@ class ScriptedRelay:
     ) -> Any:
         """Connects a node, with its proof if it is asked for. Returns the answer."""
         key = key or key_of(node)
-        fields = {"run": uuid.uuid4().hex, "source": source or f"s-{node}", **fields}
+        fields = {"agent_instance_id": uuid.uuid4().hex, "source": source or f"s-{node}", **fields}
         hello = nodelink_pb2.AgentHello(node=node, public_key=key.public_key, **fields)
         await self.request(index, hello=hello)
         answer = (await self.hear_node(index)).response
         if not answer.HasField("challenge"):
             return answer
-        words = (answer.fence.controller, node, hello.source, hello.run)
+        words = (answer.fence.controller, node, hello.source, hello.agent_instance_id)
         proof = proof_of(key, vouching, words, answer.challenge.nonce)
         await self.request(index, proof=proof)
         answer = (await self.hear_node(index)).response

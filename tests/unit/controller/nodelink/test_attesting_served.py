@@ -63,7 +63,7 @@ async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(se
     await expect(served, "program")
     agent = await attested(served)
     entry = recorded(served)
-    assert (entry.state, entry.reason, entry.run) == (VERIFIED, "AS_EXPECTED", agent.run)
+    assert (entry.state, entry.reason, entry.agent_instance_id) == (VERIFIED, "AS_EXPECTED", agent.agent_instance_id)
     assert entry.expire_time.seconds - entry.last_verified_time.seconds == 3 * 3600
     baseline = served.body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
     assert baseline.public_key == ATTESTER.public_key
@@ -89,7 +89,7 @@ async def test_repeated_success_is_recorded_only_when_triggered(served: Controll
     agent = await attested(served)
     before = served.replica.state.next_offset
     # A link of the same run: challenged anew, and nothing of what it says is news.
-    again = ScriptedAgent(served, run=agent.run)
+    again = ScriptedAgent(served, agent_instance_id=agent.agent_instance_id)
     await again.greet()
     await again.say(attestation=said_by(again, await challenge_to(again)))
     await again.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
@@ -129,7 +129,7 @@ async def test_different_attester_key_fails(served: Controller) -> None:
     assert recorded(served).reason == "OTHER_KEY"
 
 
-@pytest.mark.parametrize("wrong", ["signature", "run", "node", "nonce", "parts", "scheme"])
+@pytest.mark.parametrize("wrong", ["signature", "agent_instance_id", "node", "nonce", "parts", "scheme"])
 async def test_invalid_statement_is_rejected_and_audited(served: Controller, wrong: str) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
@@ -139,10 +139,10 @@ async def test_invalid_statement_is_rejected_and_audited(served: Controller, wro
     match wrong:
         case "signature":
             said.signature = bytes(64)
-        case "run":
-            said = statement(nonce, agent.node, agent.source, "another-run")
+        case "agent_instance_id":
+            said = statement(nonce, agent.node, agent.source, "another-instance")
         case "node":
-            said = statement(nonce, "n2", agent.source, agent.run)
+            said = statement(nonce, "n2", agent.source, agent.agent_instance_id)
         case "nonce":
             said = said_by(agent, b"\x07" * 32)
         case "parts":
@@ -177,7 +177,7 @@ async def test_statement_for_an_earlier_link_is_rejected(served: Controller) -> 
     first = ScriptedAgent(served)
     await first.greet()
     said = said_by(first, await challenge_to(first))
-    second = ScriptedAgent(served, run=first.run)
+    second = ScriptedAgent(served, agent_instance_id=first.agent_instance_id)
     await second.greet()
     await challenge_to(second)
     await second.say(attestation=said)
@@ -235,7 +235,7 @@ async def test_a_node_attests_through_a_relay(served: Controller) -> None:
     await expect(served, "program")
     relay = ScriptedRelay(served)
     await relay.greet()
-    await relay.bring(1, "n1", run="r-1")
+    await relay.bring(1, "n1", agent_instance_id="r-1")
     frame = (await relay.hear_node(1)).response
     nonce = frame.attestation_challenge.nonce
     await relay.request(1, attestation=statement(nonce, "n1", "s-n1", "r-1"))

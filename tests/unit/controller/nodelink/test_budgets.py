@@ -49,7 +49,7 @@ def counts(served: Controller) -> Any:
 
 
 async def live(served: Controller, reports: list[Report], source: str = "s1") -> None:
-    agent = ScriptedAgent(served, source=source, run="one")
+    agent = ScriptedAgent(served, source=source, agent_instance_id="one")
     assert (await agent.greet()).welcome.reports_acknowledged == reports[0].sequence - 1
     for report in reports:
         await agent.say(report=report)
@@ -59,7 +59,7 @@ async def live(served: Controller, reports: list[Report], source: str = "s1") ->
 
 
 async def replayed(served: Controller, reports: list[Report]) -> None:
-    agent, first = ScriptedAgent(served, run="one"), reports[0].sequence
+    agent, first = ScriptedAgent(served, agent_instance_id="one"), reports[0].sequence
     await agent.greet(backlog_reports=len(reports), oldest_report=first)
     await agent.replay(first, *reports)
     await agent.hear("lock_released")
@@ -224,7 +224,7 @@ async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_e
 
 async def test_handshakes_that_record_new_keys_are_limited(served: Controller) -> None:
     for _ in range(5):
-        agent = ScriptedAgent(served, run="one")
+        agent = ScriptedAgent(served, agent_instance_id="one")
         await agent.say(hello=agent.hello())
         proof = agent.proof(await agent.hear())
         proof.encryption_key.CopyFrom(reconnect_pb2.EncryptionKey(public_key=random.randbytes(32)))

@@ -105,9 +105,9 @@ async def test_duplicate_behind_a_relay_is_reported_when_the_first_agent_respond
 # At two controllers.
 
 
-async def live_in_the_zone(served: Controller, run: str = "true") -> None:
+async def live_in_the_zone(served: Controller, agent_instance_id: str = "true") -> None:
     """The node lives in a zone with a controller of its own, where a run of its agent is linked."""
-    state = connectivity_pb2.LinkState(mode=LIVE, run=run)
+    state = connectivity_pb2.LinkState(mode=LIVE, agent_instance_id=agent_instance_id)
 
     def decide(proposal: Proposal) -> None:
         proposal.write(ZONE, "nodes/n1", LINK_STATE, state, principal="user:test")
@@ -130,9 +130,9 @@ async def zone(
         yield controller
 
 
-async def stray(served: Controller, run: str) -> None:
+async def stray(served: Controller, agent_instance_id: str) -> None:
     own = served.leaf(Kind.NODE, "n1", ZONE)
-    refused = await ScriptedAgent(served, run=run, shown=own).greet()
+    refused = await ScriptedAgent(served, agent_instance_id=agent_instance_id, shown=own).greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
 
 

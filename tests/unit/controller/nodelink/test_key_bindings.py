@@ -129,7 +129,7 @@ async def test_voucher_from_another_handshake_is_rejected(served: Controller, ow
     first = ScriptedAgent(served, shown=own)
     await first.say(hello=first.hello())
     heard = first.proof(await first.hear())
-    again = ScriptedAgent(served, run=first.run, shown=own)
+    again = ScriptedAgent(served, agent_instance_id=first.agent_instance_id, shown=own)
     await again.say(hello=again.hello())
     proof = again.proof(await again.hear())
     proof.voucher.CopyFrom(heard.voucher)

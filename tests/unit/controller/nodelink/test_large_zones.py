@@ -111,7 +111,7 @@ async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(served: 
 async def test_full_zone_readmits_its_own_nodes_and_challenges_no_others(tmp_path: Path) -> None:
     async with Directory(tmp_path, max_links=2).served() as served:
         agents = [await link(served, node) for node in ("n1", "n2")]
-        assert (await ScriptedAgent(served, run=agents[0].run).greet()).HasField("welcome")
+        assert (await ScriptedAgent(served, agent_instance_id=agents[0].agent_instance_id).greet()).HasField("welcome")
         await served.create_node("n3")
         other = ScriptedAgent(served, "n3")
         await other.say(hello=other.hello())

@@ -95,11 +95,11 @@ async def test_a_node_is_live_only_when_it_has_answered_the_welcome(served: Cont
 
 
 async def test_unanswered_handshakes_do_not_keep_a_node_live(served: Controller) -> None:
-    await ScriptedAgent(served, run="same").greet()
+    await ScriptedAgent(served, agent_instance_id="same").greet()
     await until(lambda: mode_of(served) == LIVE)
 
     async def is_lost_after_another_handshake() -> bool:
-        await ScriptedAgent(served, run="same").greet(answers=False)
+        await ScriptedAgent(served, agent_instance_id="same").greet(answers=False)
         return mode_of(served) == AUTONOMOUS
 
     await until(is_lost_after_another_handshake)

@@ -130,12 +130,12 @@ async def test_losing_a_relay_disconnects_its_nodes(served: Controller, relay: S
 
 
 async def test_agent_can_switch_to_another_path(served: Controller) -> None:
-    direct = ScriptedAgent(served, source="same", run="r")
+    direct = ScriptedAgent(served, source="same", agent_instance_id="r")
     await direct.greet()
     await until(lambda: link_state(served, "n1"))
     first = ScriptedRelay(served)
     await first.greet()
-    assert (await first.bring(0, "n1", "same", run="r")).HasField("welcome")
+    assert (await first.bring(0, "n1", "same", agent_instance_id="r")).HasField("welcome")
     told = await direct.hear("goodbye")
     assert told.goodbye.reason == nodelink_pb2.LINK_END_HANDED_OVER
     assert "relay relay-1" in told.goodbye.message
@@ -143,12 +143,12 @@ async def test_agent_can_switch_to_another_path(served: Controller) -> None:
     assert link_state(served, "n1").reason == "path_changed"
     second = ScriptedRelay(served, "relay-2", "rs2")
     await second.greet()
-    assert (await second.bring(5, "n1", "same", run="r")).HasField("welcome")
+    assert (await second.bring(5, "n1", "same", agent_instance_id="r")).HasField("welcome")
     gone = (await first.hear_node(0)).response.goodbye
     assert gone.reason == nodelink_pb2.LINK_END_HANDED_OVER
     assert (await first.hear_node(0)).HasField("closed")
     await until(lambda: link_state(served, "n1").relay == "relay-2")
-    assert (await ScriptedAgent(served, source="same", run="r").greet()).HasField("welcome")
+    assert (await ScriptedAgent(served, source="same", agent_instance_id="r").greet()).HasField("welcome")
     await until(lambda: link_state(served, "n1").relay == "")
     assert len(served.host.node_links.links) == 1
 

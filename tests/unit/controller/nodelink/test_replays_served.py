@@ -103,7 +103,7 @@ async def test_interrupted_replay_ends_and_is_replaced_by_the_next(served: Contr
 
 async def test_agent_resumes_its_staged_backlog_even_if_the_old_stream_is_still_open(served: Controller) -> None:
     agent = await stage_three(served)
-    again = ScriptedAgent(served, "n1", agent.source, run=agent.run)
+    again = ScriptedAgent(served, "n1", agent.source, agent_instance_id=agent.agent_instance_id)
     await again.greet(backlog_reports=3, oldest_report=1)
     turn = (await again.hear("replay_turn")).replay_turn
     assert (turn.staged_sequence, turn.next_chunk) == (3, 2)

@@ -137,7 +137,7 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
     agents: dict[str, ScriptedAgent] = {}
 
     async def connect(controller: Controller, node: str) -> None:
-        agent = agents[node] = ScriptedAgent(controller, node, run="one")
+        agent = agents[node] = ScriptedAgent(controller, node, agent_instance_id="one")
         durable = (await agent.greet()).welcome.reports_acknowledged
         assert durable == len(await reported(controller, node))
         for each in made[node][durable:]:

@@ -96,7 +96,13 @@ async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(s
     await relay.say(hello={"relay": relay.relay, "source": relay.source, "resumption": {}})
     await relay.hear_kind("welcome")
     public_key, exchange_key = key_of("n1").public_key, bytes([9]) + bytes(31)
-    hello = {"node": "n1", "source": "s", "run": "r", "public_key": public_key, "exchange_key": exchange_key}
+    hello = {
+        "node": "n1",
+        "source": "s",
+        "agent_instance_id": "r",
+        "public_key": public_key,
+        "exchange_key": exchange_key,
+    }
     for index in nodes:
         await relay.request(index, hello=hello)
     await relay.say(heartbeats={"number": 1})

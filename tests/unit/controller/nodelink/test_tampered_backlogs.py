@@ -182,7 +182,7 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert found.source.startswith("ipv4:127.0.0.1:")
     assert found.certificate == fingerprint(shown_by(agent))
     seen = found.backlog
-    assert (seen.agent_source, seen.run) == (agent.source, agent.run)
+    assert (seen.agent_source, seen.agent_instance_id) == (agent.source, agent.agent_instance_id)
     assert seen.key_id == compute_key_id(agent.key.public_key)
     assert (seen.first_report, seen.reports_staged, seen.chunk) == (1, 0, chunk.number)
     assert seen.chunk_reports == len(chunk.reports)

@@ -135,7 +135,7 @@ class Machine:
 
     def __init__(self, site: Site, swtpm: Swtpm, node: str) -> None:
         self.site, self.swtpm, self.node = site, swtpm, node
-        self.agent_key, self.run = Ed25519Signer.generate(), uuid.uuid4().hex
+        self.agent_key, self.agent_instance_id = Ed25519Signer.generate(), uuid.uuid4().hex
         self.in_files: Credentials | None = None
         self.subject = tpm_enrollment_subject(swtpm.fingerprints[0])
         self.enrollment = f"domains/{DOMAIN}/{self.subject}"
@@ -161,7 +161,7 @@ class Machine:
             node=self.node,
             token=token,
             certificate=to_der(self.in_files.leaf) if self.in_files else b"",
-            run=self.run,
+            agent_instance_id=self.agent_instance_id,
         )
         for each in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
             claim.endorsement_keys.add(public=each.public.data, certificate=each.certificate)
@@ -200,11 +200,13 @@ class Machine:
     async def link(self, secrets_key: bytes = b"") -> str:
         """Returns why it is refused. Empty: it is welcome."""
         relay, self.stream = self.site.relay, next(self.site.streams)
-        hello = nodelink_pb2.AgentHello(node=self.node, public_key=self.agent_key.public_key, source="s1", run=self.run)
+        hello = nodelink_pb2.AgentHello(
+            node=self.node, public_key=self.agent_key.public_key, source="s1", agent_instance_id=self.agent_instance_id
+        )
         await relay.request(self.stream, hello=hello)
         answer = await self.hear("challenge", "goodbye")
         if answer.HasField("challenge"):
-            words = (answer.fence.controller, self.node, "s1", self.run)
+            words = (answer.fence.controller, self.node, "s1", self.agent_instance_id)
             proof = await asyncio.to_thread(proof_of, self.agent_key, self.own, words, answer.challenge.nonce)
             proof.encryption_key.public_key = secrets_key
             await relay.request(self.stream, proof=proof)

@@ -20,7 +20,7 @@ def value(number: int) -> str:
 def said(key: bytes = KEY, /, **registers: int) -> Measurements:
     """Returns a statement. The values of its registers are numbers."""
     values = {name: value(number) for name, number in registers.items()}
-    return Measurements(values, "ed25519", key, "run-1", NOW_MS, lambda name: [(f"{name}.file", values[name])])
+    return Measurements(values, "ed25519", key, "instance-1", NOW_MS, lambda name: [(f"{name}.file", values[name])])
 
 
 def expected(

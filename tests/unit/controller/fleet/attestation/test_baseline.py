@@ -44,7 +44,7 @@ class Host(NamedTuple):
             "files": format_digest(extend_register(bytes.fromhex(d[7:]) for _, d in files)),
         }
         parts = {"files": files, "configuration": [*configs.items()]}
-        return Measurements(registers, "ed25519", KEY, "run-1", NOW_MS, lambda name: parts.get(name, []))
+        return Measurements(registers, "ed25519", KEY, "instance-1", NOW_MS, lambda name: parts.get(name, []))
 
 
 def update(version: int = 0, config: int = 0, program: int = 0) -> Update:

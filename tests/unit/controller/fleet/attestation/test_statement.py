@@ -46,7 +46,7 @@ def test_valid_statement_is_parsed() -> None:
     said = verify_statement(signed(unsigned(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
     assert said.registers["b"] == "sha256:" + "0" * 64
     assert said.get_parts("a") == [("f0", "sha256:" + "01" * 32)]
-    assert (said.run, said.node_ms) == ("r1", 1_800_000_000_000)
+    assert (said.agent_instance_id, said.node_ms) == ("r1", 1_800_000_000_000)
 
 
 @pytest.mark.parametrize(
