@@ -82,8 +82,8 @@ POLICY_DERIVED_FIELDS: Final = frozenset(
     | {"trust.trust_score", "trust.reasons", "trust.key_storage", "trust.steps"}
 )
 
-#: Reads that an air-gapped site answers from its own run of an inherited rollout.
-_SITE_RUN_READS: Final = (rollout_pb2.GetRolloutRequest, rollout_pb2.ExplainRolloutRequest)
+#: Reads that an air-gapped site answers from its own part of an inherited rollout.
+_SITE_ROLLOUT_READS: Final = (rollout_pb2.GetRolloutRequest, rollout_pb2.ExplainRolloutRequest)
 
 #: Reads of a rollout's state, which counts only connected nodes, and stays in TAIL until the sites have reported.
 _CONNECTED_READS: Final = (rollout_pb2.GetRolloutRequest, job_pb2.GetJobRequest)
@@ -162,7 +162,7 @@ class ReadFreshnessChecker:
 
     def _narrow_to_own_site(self, request: Any, domains: set[str], can_read: DomainVisibility) -> set[str]:
         """Replaces a rollout's domain with this controller's air-gapped site, if the read returns the site's run."""
-        if not isinstance(request, _SITE_RUN_READS):
+        if not isinstance(request, _SITE_ROLLOUT_READS):
             return domains
         tree, own_domain = self._replica.state.authority, self._replica.config.controller.domain
         sites = {domain: find_site(tree, domain, own_domain) for domain in domains}

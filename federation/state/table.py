@@ -247,7 +247,7 @@ class SubjectTable:
         domains = (*self.domains_of_subject.get(subject, ()), domain)
         if len(domains) == 2 and kind == "nodes":
             self.shared_nodes.append(subject)
-        # Every domain writes a rollout's run record, in any order, so longer tuples rarely repeat.
+        # Every domain writes a domain rollout's record, in any order, so longer tuples rarely repeat.
         if len(domains) <= 2:
             domains = self._interned_domains.setdefault(domains, domains)
         self.domains_of_subject[subject] = domains

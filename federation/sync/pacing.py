@@ -17,17 +17,17 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     COMMAND,
     DELIVERY,
+    DOMAIN_ROLLOUT,
     INVENTORY,
     LINK_STATE,
     LOCAL_EVENT,
     LOCAL_REPORT,
     NODE_ASSIGNMENT,
-    ROLLOUT_RUN,
 )
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 
 #: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
 REPORTS: Final = (ACTUAL_STATE, LOCAL_REPORT, INVENTORY, LOCAL_EVENT)
@@ -50,7 +50,7 @@ def is_routine_upstream(state: FederationState, own_domain: str, applied_commit:
     routine_count = (
         len(command_keys)
         + len(applied_commit.select_keys(*REPORTS, LINK_STATE, NODE_ASSIGNMENT))
-        + sum(_is_on_track(key.read(state)) for key in applied_commit.select_keys(ROLLOUT_RUN))
+        + sum(_is_on_track(key.read(state)) for key in applied_commit.select_keys(DOMAIN_ROLLOUT))
     )
     if applied_commit.authority_changed or routine_count < len(applied_commit.keys):
         return False
@@ -62,7 +62,7 @@ def is_routine_upstream(state: FederationState, own_domain: str, applied_commit:
     return all(_was_issued_within(state, command, own_domain) for command in commands)
 
 
-def _is_on_track(record: RolloutRun | None) -> bool:
+def _is_on_track(record: DomainRolloutRecord | None) -> bool:
     """Returns whether a rollout is updating nodes within its budget, and none of them has failed.
 
     Otherwise, the parent may have to stop other domains, grant the first slots, or open the next wave.

@@ -27,9 +27,9 @@ import federation.writes.receive as receive_module
 import federation.writes.run_verification as verification_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
+from controller.features.rollouts import next_record as run_module
 from controller.features.rollouts import nodes as rollout_nodes
 from controller.features.rollouts import progress as rollout_progress
-from controller.features.rollouts import run as run_module
 from controller.features.rollouts.budget import Ledger
 from controller.features.rollouts.engine import Engine
 from controller.fleet.assignment import desired_state as desired_state_module
@@ -348,7 +348,7 @@ PLANTED: dict[str, PlantedBug] = {
     "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses),
     "enrolled-on-current": PlantedBug("I34", membership, "pin_stable", rollout_bugs.enroll_on_current),
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
-    "finished-runs-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_runs),
+    "finished-rollouts-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_rollouts),
     "waiting-waves-pass": PlantedBug("I37", rollout_progress, "_hold_for_waiting_nodes", _always(False)),
     "stragglers-start-together": PlantedBug(
         "I37", rollout_nodes, "count_open_waves", rollout_bugs.open_all_local_waves

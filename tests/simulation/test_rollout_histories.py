@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
-from controller.features.rollouts.rollout import read_run_record
+from controller.features.rollouts.rollout import read_rollout_record
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import MAX_TTL_MS
-from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.run_applier import RunApplier
@@ -441,7 +441,9 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     story.users.strategies[SITE.name].soak_time.FromSeconds(5)
     story.users.edit(SITE, {"sip.version": 2})
     root = story.replica().state
-    story.run_until(lambda: count_nodes(read_run_record(root, DomainRun(C, C, SITE.subject), C).waves, "soaking"))
+    story.run_until(
+        lambda: count_nodes(read_rollout_record(root, DomainRollout(C, C, SITE.subject), C).waves, "soaking")
+    )
     story.partition(C)
     story.settle()
     assert story.history(SITE).stable is None
@@ -455,7 +457,7 @@ def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rol
     story.roll_out(SIP, {"sip.version": CRASHES})
     story.control(SIP, "abort")
     assert story.running() == [2, 2, 2]
-    record = read_run_record(story.replica().state, DomainRun(ROOT, ROOT, SIP.subject), ROOT)
+    record = read_rollout_record(story.replica().state, DomainRollout(ROOT, ROOT, SIP.subject), ROOT)
     assert (record.silent_domains, count_nodes(record.waves, "deferred")) == (0, 0)
     AtRest(story).check()
 

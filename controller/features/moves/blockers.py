@@ -12,7 +12,7 @@ from controller.fleet.assignment.record import find_step_in_progress, read_assig
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
-from controller.fleet.rollouts.runs import runs_in
+from controller.fleet.rollouts.domain_rollouts import domain_rollouts_in
 from controller.fleet.state_view import StateView, exists, summarize_names
 from controller.fleet.trust import trust_on_path
 from controller.fleet.twin.domain import is_known_domain
@@ -144,19 +144,21 @@ def _find_unfinished_commands(state: FederationState, domain: str, now_ms: int) 
 
 def _find_unfinished_rollouts(state: FederationState, source: str, ancestor: str) -> Iterator[str]:
     """Yields the rollouts whose waves are in progress, and the unfinished jobs that would not reach the successor."""
-    for run in runs_in(state, source):
-        record = run.key_in(run.owner).read(state)
-        if not run.is_job:
+    for domain_rollout in domain_rollouts_in(state, source):
+        record = domain_rollout.key_in(domain_rollout.owner).read(state)
+        if not domain_rollout.is_job:
             is_unfinished = record is not None and record.state in _ACTIVE_ROLLOUT_STATES and not record.is_stable
         else:
             unfinished_states = (
-                _ACTIVE_ROLLOUT_STATES if state.authority.is_within(ancestor, run.owner) else _PENDING_JOB_STATES
+                _ACTIVE_ROLLOUT_STATES
+                if state.authority.is_within(ancestor, domain_rollout.owner)
+                else _PENDING_JOB_STATES
             )
-            is_unfinished = exists(state, run.owner, run.subject) and (
+            is_unfinished = exists(state, domain_rollout.owner, domain_rollout.subject) and (
                 record is None or record.state in unfinished_states
             )
         if is_unfinished:
-            yield f"{run.owner}/{run.id}"
+            yield f"{domain_rollout.owner}/{domain_rollout.id}"
 
 
 def _find_updating_rollouts(state: FederationState, domain: str) -> Iterator[str]:

@@ -5,19 +5,19 @@ from __future__ import annotations
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
-from controller.features.rollouts.rollout import read_run_record
-from controller.features.rollouts.status import parse_run_name
+from controller.features.rollouts.rollout import read_rollout_record
+from controller.features.rollouts.status import parse_domain_rollout_name
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.sites import find_site
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import StateView
 from controller.replica.replica import Replica
 from controller.rpc.inheritance import is_inherited
 from federation.errors import NotFound
 
 
-async def resolve_run(replica: Replica, name: str, role: Role, method: str, caller: Caller) -> DomainRun:
-    """Returns the run that a request for the rollout `name` applies to.
+async def resolve_domain_rollout(replica: Replica, name: str, role: Role, method: str, caller: Caller) -> DomainRollout:
+    """Returns the domain rollout that a request for the rollout `name` applies to.
 
     This is a descendant's share of the named rollout in two cases: the caller has `role` only in that descendant's
     subtree, or this controller is in an air-gapped site, which runs the rollout on its own.
@@ -27,14 +27,14 @@ async def resolve_run(replica: Replica, name: str, role: Role, method: str, call
         AccessDenied: If the caller has `role` in no such subtree, or in several.
         NotFound: If the share's domain takes no part in the rollout.
     """
-    run = parse_run_name(name)
-    domain = find_own_site(replica, run.domain) or run.domain
+    domain_rollout = parse_domain_rollout_name(name)
+    domain = find_own_site(replica, domain_rollout.domain) or domain_rollout.domain
     if not replica.authorizer.find_subtrees(role, caller, domain):
-        domain = run.domain
-    run = run._replace(domain=replica.authorizer.select_subtree(role, method, caller, domain))
-    if not await takes_part(replica, run):
-        raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
-    return run
+        domain = domain_rollout.domain
+    domain_rollout = domain_rollout._replace(domain=replica.authorizer.select_subtree(role, method, caller, domain))
+    if not await takes_part(replica, domain_rollout):
+        raise NotFound(f"{name} not found on this controller", subject=name, domain=domain_rollout.domain)
+    return domain_rollout
 
 
 def find_own_site(replica: Replica, ancestor: str) -> str:
@@ -42,17 +42,17 @@ def find_own_site(replica: Replica, ancestor: str) -> str:
     return find_site(replica.state.authority, ancestor, replica.config.controller.domain)
 
 
-async def takes_part(replica: Replica, run: DomainRun) -> bool:
-    """Returns whether a run's domain declares or inherits the policy, or has nodes in the rollout."""
-    if run.is_owner or has_nodes(replica.state, run):
+async def takes_part(replica: Replica, domain_rollout: DomainRollout) -> bool:
+    """Returns whether a domain rollout's domain declares or inherits the policy, or has nodes in the rollout."""
+    if domain_rollout.is_owner or has_nodes(replica.state, domain_rollout):
         return True
-    if run.is_job or not replica.state.authority.is_within(run.domain, run.owner):
+    if domain_rollout.is_job or not replica.state.authority.is_within(domain_rollout.domain, domain_rollout.owner):
         return False
     await replica.nodes.catch_up()
-    latest = read_policy_history(replica.state, run.owner, run.id).latest
-    return latest is not None and not latest.is_deletion and is_inherited(replica, latest.spec, [run.domain])
+    latest = read_policy_history(replica.state, domain_rollout.owner, domain_rollout.id).latest
+    return latest is not None and not latest.is_deletion and is_inherited(replica, latest.spec, [domain_rollout.domain])
 
 
-def has_nodes(state_view: StateView, run: DomainRun) -> bool:
-    """Returns whether a run's domain has counted any nodes in the rollout."""
-    return count_nodes(read_run_record(state_view, run, run.domain).waves, *NODE_STATES) > 0
+def has_nodes(state_view: StateView, domain_rollout: DomainRollout) -> bool:
+    """Returns whether a domain rollout's domain has counted any nodes in the rollout."""
+    return count_nodes(read_rollout_record(state_view, domain_rollout, domain_rollout.domain).waves, *NODE_STATES) > 0

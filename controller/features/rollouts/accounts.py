@@ -1,8 +1,8 @@
 """Tracks the budget slots that a domain exchanges with its parent and its children. See `budget.py` for the algorithm.
 
 The accounts belong to the policy and span revisions, because a disconnected zone may still be using slots for an
-earlier revision. In all functions, `run` is the domain's run record and is modified in place. `parent` and `children`
-are its neighbors' records, and `parent` is None in a lead domain, which has a budget of its own.
+earlier revision. In all functions, `domain_rollout` is the domain's rollout record and is modified in place. `parent`
+and `children` are its neighbors' records, and `parent` is None in a lead domain, which has a budget of its own.
 """
 
 from __future__ import annotations
@@ -10,23 +10,29 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from controller.features.rollouts.budget import Account, Ledger, allocate_slots
-from souverix.internal.v1.records_pb2 import RolloutAccount, RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord, RolloutAccount
 
 
 def rebalance_slots(
-    run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun], *, budget: int, used: int, demand: int
+    record: DomainRolloutRecord,
+    parent: DomainRolloutRecord | None,
+    children: Sequence[DomainRolloutRecord],
+    *,
+    budget: int,
+    used: int,
+    demand: int,
 ) -> int:
     """Rebalances a domain's slots, and returns how many are available to its own nodes.
 
     Args:
-        run: The domain's run record, whose accounts are updated in place.
+        record: The domain's rollout record, whose accounts are updated in place.
         parent: The parent domain's record, or None in a lead domain.
         children: The child domains' records.
         budget: The rollout's total number of slots. Used only in a lead domain.
         used: The number of the domain's own nodes that occupy a slot.
         demand: The number of the domain's own nodes that are waiting for a slot.
     """
-    _merge_totals(run, parent, children)
+    _merge_totals(record, parent, children)
     used += sum(child.uncovered for child in children)
     if parent is None:
         # Slots granted by a previous holder of this domain may still be in use.
@@ -34,20 +40,20 @@ def rebalance_slots(
             outstanding_slots(account)
             for child in children
             for holder, account in child.upstream.items()
-            if holder != run.holder
+            if holder != record.holder
         )
-    child_demand = {child.holder: _unmet_demand(run, child) for child in children}
+    child_demand = {child.holder: _unmet_demand(record, child) for child in children}
     # Sort the accounts, because protobuf maps are unordered and the order determines who is repaid first.
     ledger = Ledger(
         budget if parent is None else 0,
-        {holder: _to_account(stored_account) for holder, stored_account in sorted(run.upstream.items())},
-        {holder: _to_account(stored_account) for holder, stored_account in run.downstream.items()},
+        {holder: _to_account(stored_account) for holder, stored_account in sorted(record.upstream.items())},
+        {holder: _to_account(stored_account) for holder, stored_account in record.downstream.items()},
     )
     allocation = allocate_slots(ledger, used, demand, child_demand)
-    run.needed, run.uncovered = allocation.needed, allocation.uncovered
+    record.needed, record.uncovered = allocation.needed, allocation.uncovered
     for accounts, totals in (
-        (run.upstream, allocation.ledger.upstream),
-        (run.downstream, allocation.ledger.downstream),
+        (record.upstream, allocation.ledger.upstream),
+        (record.downstream, allocation.ledger.downstream),
     ):
         for holder, account in totals.items():
             if account.granted:
@@ -60,12 +66,12 @@ def outstanding_slots(account: RolloutAccount) -> int:
     return _to_account(account).outstanding
 
 
-def has_slots(run: RolloutRun) -> bool:
+def has_slots(record: DomainRolloutRecord) -> bool:
     """Returns whether a domain uses or needs disruption budget slots, or has unreturned slot grants with its parent or
     children.
     """
-    return bool(run.used or run.needed) or any(
-        map(outstanding_slots, (*run.upstream.values(), *run.downstream.values()))
+    return bool(record.used or record.needed) or any(
+        map(outstanding_slots, (*record.upstream.values(), *record.downstream.values()))
     )
 
 
@@ -74,74 +80,81 @@ def holder_domain(holder: str) -> str:
     return holder.partition("/")[0]
 
 
-def write_off(run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]) -> None:
+def write_off(
+    record: DomainRolloutRecord, parent: DomainRolloutRecord | None, children: Sequence[DomainRolloutRecord]
+) -> None:
     """Abandons the disruption budget slots exchanged with controllers that have since been replaced or restored.
 
     Call this only in response to a user action, because the slots may still be in use.
     """
-    for holder in set(run.downstream) - {child.holder for child in children}:
-        run.downstream[holder].is_written_off = True
-    for holder in _replaced_grantors(run, parent):
-        del run.upstream[holder]
+    for holder in set(record.downstream) - {child.holder for child in children}:
+        record.downstream[holder].is_written_off = True
+    for holder in _replaced_grantors(record, parent):
+        del record.upstream[holder]
 
 
-def reclaim_from_sites(run: RolloutRun, sites: Container[str]) -> None:
+def reclaim_from_sites(record: DomainRolloutRecord, sites: Container[str]) -> None:
     """Reclaims the slots of the children that have become air-gapped sites, whose steps now use their own budget.
 
     The counters are kept, so that a site can continue from them if it is connected again.
     """
-    for holder, account in run.downstream.items():
+    for holder, account in record.downstream.items():
         if holder_domain(holder) in sites:
             account.returned, account.is_written_off = account.granted, False
 
 
 def free_written_off(
-    run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun], retired: Container[str]
+    record: DomainRolloutRecord,
+    parent: DomainRolloutRecord | None,
+    children: Sequence[DomainRolloutRecord],
+    retired: Container[str],
 ) -> None:
     """Reclaims the budget slots abandoned by `write_off`, once the child's subtree has released them. Slots granted to
     retired domains are reclaimed immediately.
     """
     is_child_settled = {
-        holder_domain(child.holder): child.settled_epoch == run.epoch and not _replaced_grantors(child, run)
+        holder_domain(child.holder): child.settled_epoch == record.epoch and not _replaced_grantors(child, record)
         for child in children
     }
-    for holder, account in list(run.downstream.items()):
+    for holder, account in list(record.downstream.items()):
         domain = holder_domain(holder)
         if domain in retired or (account.is_written_off and is_child_settled.get(domain, True)):
-            del run.downstream[holder]
+            del record.downstream[holder]
     is_settled = (
         all(is_child_settled.values())
-        and not any(account.is_written_off for account in run.downstream.values())
-        and not _replaced_grantors(run, parent)
+        and not any(account.is_written_off for account in record.downstream.values())
+        and not _replaced_grantors(record, parent)
     )
-    run.settled_epoch = run.epoch if is_settled else ""
+    record.settled_epoch = record.epoch if is_settled else ""
 
 
-def _unmet_demand(run: RolloutRun, child: RolloutRun) -> int:
+def _unmet_demand(record: DomainRolloutRecord, child: DomainRolloutRecord) -> int:
     """Returns how many more slots a child needs, excluding grants that it has not received yet."""
-    slots_sent = run.downstream.get(child.holder, RolloutAccount()).granted
-    slots_received = child.upstream.get(run.holder, RolloutAccount()).granted
+    slots_sent = record.downstream.get(child.holder, RolloutAccount()).granted
+    slots_received = child.upstream.get(record.holder, RolloutAccount()).granted
     return max(0, child.needed - (slots_sent - slots_received))
 
 
-def _merge_totals(run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]) -> None:
-    """Merges the slot counters from the parent's and children's records into `run`. These records may be stale, so
+def _merge_totals(
+    record: DomainRolloutRecord, parent: DomainRolloutRecord | None, children: Sequence[DomainRolloutRecord]
+) -> None:
+    """Merges the slot counters from the parent's and children's records into `record`. These records may be stale, so
     counters never decrease.
     """
-    if parent is not None and run.holder in parent.downstream:
-        account = run.upstream[parent.holder]
-        account.granted = max(account.granted, parent.downstream[run.holder].granted)
-        account.returned = max(account.returned, parent.downstream[run.holder].returned)
+    if parent is not None and record.holder in parent.downstream:
+        account = record.upstream[parent.holder]
+        account.granted = max(account.granted, parent.downstream[record.holder].granted)
+        account.returned = max(account.returned, parent.downstream[record.holder].returned)
     for child in children:
-        if run.holder in child.upstream:
-            account = run.downstream[child.holder]
-            account.returned = max(account.returned, child.upstream[run.holder].returned)
+        if record.holder in child.upstream:
+            account = record.downstream[child.holder]
+            account.returned = max(account.returned, child.upstream[record.holder].returned)
 
 
 def _to_account(account: RolloutAccount) -> Account:
     return Account(account.granted, account.returned)
 
 
-def _replaced_grantors(run: RolloutRun, parent: RolloutRun | None) -> set[str]:
+def _replaced_grantors(record: DomainRolloutRecord, parent: DomainRolloutRecord | None) -> set[str]:
     """Returns the holder IDs of former parent controllers from which this domain received budget slots."""
-    return set(run.upstream) - {parent.holder if parent is not None else ""}
+    return set(record.upstream) - {parent.holder if parent is not None else ""}

@@ -12,16 +12,21 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
-from controller.features.rollouts.access import find_own_site, has_nodes, resolve_run
+from controller.features.rollouts.access import find_own_site, has_nodes, resolve_domain_rollout
 from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import owner_run_for_key, read_rollout
-from controller.features.rollouts.status import build_rollout_status, parse_run_name
+from controller.features.rollouts.rollout import owner_rollout_for_key, read_rollout
+from controller.features.rollouts.status import build_rollout_status, parse_domain_rollout_name
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS
 from controller.fleet.revisions.sites import find_site, list_connected_subtree
+from controller.fleet.rollouts.domain_rollouts import (
+    RECORD_COLLECTIONS,
+    DomainRollout,
+    domain_rollouts_in,
+    parse_record_subject,
+)
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
@@ -60,8 +65,8 @@ class RolloutMethods(ServicePart):
         self, request: rollout_pb2.GetRolloutRequest, caller: Caller
     ) -> rollout_pb2.GetRolloutResponse:
         """Returns a rollout, or one domain's share of it. Raises `InvalidField` or `NotFound`."""
-        run = await resolve_readable_run(self._replica, request, caller)
-        status = await require_rollout_status(self._replica, run)
+        domain_rollout = await resolve_readable_rollout(self._replica, request, caller)
+        status = await require_rollout_status(self._replica, domain_rollout)
         return rollout_pb2.GetRolloutResponse(rollout=status)
 
     async def list_rollouts(
@@ -70,13 +75,13 @@ class RolloutMethods(ServicePart):
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
         state, freshness = self._state, get_current_freshness(self._replica)
         _default_to_own_site(self._replica, request)
-        runs = _owned_runs(state, DomainScope(self._replica, request).domains())
+        domain_rollouts = _owned_rollouts(state, DomainScope(self._replica, request).domains())
         if request.include_shares:
-            runs += _inherited_runs(state, request.domain)
+            domain_rollouts += _inherited_rollouts(state, request.domain)
         statuses_by_sort_key = {}
-        for run in runs:
-            status = _get_status_with_freshness(state, run, freshness)
-            if status is not None and _is_listed(state, run, status):
+        for domain_rollout in domain_rollouts:
+            status = _get_status_with_freshness(state, domain_rollout, freshness)
+            if status is not None and _is_listed(state, domain_rollout, status):
                 statuses_by_sort_key[_get_active_first_key(status) if request.active_first else status.name] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
@@ -98,11 +103,11 @@ class RolloutMethods(ServicePart):
             yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
 
 
-async def resolve_readable_run(
+async def resolve_readable_rollout(
     replica: Replica, request: rollout_pb2.GetRolloutRequest | rollout_pb2.ExplainRolloutRequest, caller: Caller
-) -> DomainRun:
-    """Returns the run that a read request applies to. See `resolve_run` for the errors."""
-    return await resolve_run(replica, request.name, Role.VIEWER, method_for_request(request), caller)
+) -> DomainRollout:
+    """Returns the domain rollout that a read request applies to. See `resolve_domain_rollout` for the errors."""
+    return await resolve_domain_rollout(replica, request.name, Role.VIEWER, method_for_request(request), caller)
 
 
 def _default_to_own_site(
@@ -115,36 +120,36 @@ def _default_to_own_site(
             request.domain, request.include_subtree = site, True
 
 
-async def require_rollout_status(replica: Replica, run: DomainRun) -> rollout_pb2.Rollout:
+async def require_rollout_status(replica: Replica, domain_rollout: DomainRollout) -> rollout_pb2.Rollout:
     """Returns the rollout status of a policy or job, overall or for one domain. Raises `NotFound`."""
-    name = run.share_name
-    if (status := _get_status_with_freshness(replica.state, run, get_current_freshness(replica))) is None:
-        raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
-    if status.complete and status.waves and not run.is_job:
+    name = domain_rollout.share_name
+    if (status := _get_status_with_freshness(replica.state, domain_rollout, get_current_freshness(replica))) is None:
+        raise NotFound(f"{name} not found on this controller", subject=name, domain=domain_rollout.domain)
+    if status.complete and status.waves and not domain_rollout.is_job:
         await replica.nodes.catch_up()
         if not replica.nodes.has_stale_rows():
-            _recount(replica, run, status)
-    elif status.complete and not (run.is_job or status.HasField("strategy")):
+            _recount(replica, domain_rollout, status)
+    elif status.complete and not (domain_rollout.is_job or status.HasField("strategy")):
         await replica.nodes.catch_up()
-        if reason := _describe_pending_nodes(replica, run):
+        if reason := _describe_pending_nodes(replica, domain_rollout):
             status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, reason
     return status
 
 
-def _describe_pending_nodes(replica: Replica, run: DomainRun) -> str:
+def _describe_pending_nodes(replica: Replica, domain_rollout: DomainRollout) -> str:
     """Describes the nodes that have not applied an unstaged policy yet, or returns an empty string if all have.
 
-    Such a policy has no run records, so the nodes' reports are the only evidence that it has been delivered.
+    Such a policy has no rollout records, so the nodes' reports are the only evidence that it has been delivered.
     """
     if replica.nodes.has_stale_rows():
         return "this controller is still comparing the nodes with their policies"
     columns = replica.nodes.columns
-    rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(run.domain))))
+    rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(domain_rollout.domain))))
     codes, statuses = (columns.column("policy_statuses", rows), columns.values["policy_statuses"].values)
     pending_codes = [
         code
         for code in np.unique(codes).tolist()
-        if run.name in NodePolicyStatuses.FromString(statuses[code]).pending_unstaged_policies
+        if domain_rollout.name in NodePolicyStatuses.FromString(statuses[code]).pending_unstaged_policies
     ]
     rows = rows[np.isin(codes, pending_codes)]
     rows = rows[~Snapshot(columns, wall_clock_ms(), {}).in_stages((LifecycleStage.RETIRED,), rows)]
@@ -156,58 +161,62 @@ def _describe_pending_nodes(replica: Replica, run: DomainRun) -> str:
     )
 
 
-def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> None:
+def _recount(replica: Replica, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> None:
     """Refreshes a completed rollout's node counts, because its record is not updated when nodes join or leave."""
     state, columns = replica.state, replica.nodes.columns
-    rollout = read_rollout(state, run)
+    rollout = read_rollout(state, domain_rollout)
     if rollout is None or rollout.target != status.target_revision:
         return
     try:
         nodes = RolloutNodes(state, rollout)
     except InvalidWrite:  # The filter was written by a newer version of Souverix.
         return
-    domains = list_connected_subtree(state.authority, run.domain)
+    domains = list_connected_subtree(state.authority, domain_rollout.domain)
     rows = np.flatnonzero(columns.in_domains(set(domains)))
     waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
-    # The run record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
+    # The rollout record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
     if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):
         for recorded_wave, counts in zip(status.waves, waves, strict=True):
             recorded_wave.CopyFrom(counts)
 
 
 def _get_status_with_freshness(
-    state: FederationState, run: DomainRun, freshness: Freshness
+    state: FederationState, domain_rollout: DomainRollout, freshness: Freshness
 ) -> rollout_pb2.Rollout | None:
     """Returns a rollout's status, including since when its domain has been unreachable, or None if not found."""
-    if run.domain not in state.authority.records:
+    if domain_rollout.domain not in state.authority.records:
         return None
-    status = build_rollout_status(state, run, is_unreachable=bool(freshness.unexpectedly_unreachable([run.domain])))
-    lead = find_site(state.authority, run.owner, run.domain) or run.owner
-    if status is not None and (since_ms := freshness.unreachable_domains([lead, run.domain])):
+    status = build_rollout_status(
+        state, domain_rollout, is_unreachable=bool(freshness.unexpectedly_unreachable([domain_rollout.domain]))
+    )
+    lead = find_site(state.authority, domain_rollout.owner, domain_rollout.domain) or domain_rollout.owner
+    if status is not None and (since_ms := freshness.unreachable_domains([lead, domain_rollout.domain])):
         status.unreachable_since_time.FromMilliseconds(min(since_ms.values()))
     return status
 
 
-def _is_listed(state: FederationState, run: DomainRun, status: rollout_pb2.Rollout) -> bool:
+def _is_listed(state: FederationState, domain_rollout: DomainRollout, status: rollout_pb2.Rollout) -> bool:
     """Returns False for a share without nodes, and for a completed rollout of a deleted or unstaged policy."""
-    if not (run.is_owner or has_nodes(state, run)):
+    if not (domain_rollout.is_owner or has_nodes(state, domain_rollout)):
         return False
-    return not status.complete or (status.HasField("strategy") and exists(state, run.owner, run.subject))
+    return not status.complete or (
+        status.HasField("strategy") and exists(state, domain_rollout.owner, domain_rollout.subject)
+    )
 
 
-def _owned_runs(state: FederationState, domains: Iterable[str]) -> list[DomainRun]:
-    """Returns the top-level rollout run of every policy and job declared in `domains`."""
+def _owned_rollouts(state: FederationState, domains: Iterable[str]) -> list[DomainRollout]:
+    """Returns the top-level domain rollout of every policy and job declared in `domains`."""
     return [
-        DomainRun(domain, domain, subject)
+        DomainRollout(domain, domain, subject)
         for domain in domains
-        for collection in RUN_COLLECTIONS
+        for collection in RECORD_COLLECTIONS
         for subject in state.iter_subjects(domain, collection)
     ]
 
 
-def _inherited_runs(state: FederationState, domain: str) -> list[DomainRun]:
-    """Returns a domain's run for every policy and job of its ancestors."""
-    return [run for run in runs_in(state, domain) if not run.is_owner]
+def _inherited_rollouts(state: FederationState, domain: str) -> list[DomainRollout]:
+    """Returns a domain's rollout for every policy and job of its ancestors."""
+    return [domain_rollout for domain_rollout in domain_rollouts_in(state, domain) if not domain_rollout.is_owner]
 
 
 def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
@@ -223,20 +232,24 @@ class _RolloutWatchView:
         self._state, self._scope = state, scope
         #: The domain whose shares are observed too, or an empty string.
         self._share_domain = share_domain
-        self._known_shares: set[DomainRun] = set()
+        self._known_shares: set[DomainRollout] = set()
 
     def items(self) -> list[str]:
-        runs = _owned_runs(self._state, self._scope.domains())
-        runs += _inherited_runs(self._state, self._share_domain)
-        return sorted(run.share_name for run in runs if run.is_owner or self._is_known(run))
+        domain_rollouts = _owned_rollouts(self._state, self._scope.domains())
+        domain_rollouts += _inherited_rollouts(self._state, self._share_domain)
+        return sorted(
+            domain_rollout.share_name
+            for domain_rollout in domain_rollouts
+            if domain_rollout.is_owner or self._is_known(domain_rollout)
+        )
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         for key in applied.non_node_keys():
-            run = parse_run_subject(key.domain, key.subject)
-            if run is not None and run.is_owner and self._scope.covers(run.owner):
-                yield run.name
-            elif run is not None and self._is_on_share_path(run.domain):
-                yield from self._name_share(run)
+            domain_rollout = parse_record_subject(key.domain, key.subject)
+            if domain_rollout is not None and domain_rollout.is_owner and self._scope.covers(domain_rollout.owner):
+                yield domain_rollout.name
+            elif domain_rollout is not None and self._is_on_share_path(domain_rollout.domain):
+                yield from self._name_share(domain_rollout)
         yield from self.find_dependents(applied.non_node_keys())
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
@@ -245,37 +258,39 @@ class _RolloutWatchView:
         # Observe-only mode keeps the policies of a domain's ancestors and descendants from completing.
         for domain in {key.domain for key in keys if key.aspect == DOMAIN_SPEC}:
             owners = filter(self._scope.covers, state.authority.get_branch(domain))
-            yield from (run.name for run in _owned_runs(state, owners))
-        for run in filter(None, map(owner_run_for_key, keys)):
+            yield from (domain_rollout.name for domain_rollout in _owned_rollouts(state, owners))
+        for domain_rollout in filter(None, map(owner_rollout_for_key, keys)):
             # A record from another domain can refer to any name.
-            if self._scope.covers(run.owner) and run.owner in state.domains_of_subject.get(run.subject, ()):
-                yield run.name
+            if self._scope.covers(domain_rollout.owner) and domain_rollout.owner in state.domains_of_subject.get(
+                domain_rollout.subject, ()
+            ):
+                yield domain_rollout.name
             else:
-                yield from self._name_share(run)
+                yield from self._name_share(domain_rollout)
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
-        run = parse_run_name(item)
-        path = self._state.authority.get_path(run.domain) or ()
-        domains = [run.owner] if run.is_owner else path
-        return any(missed.includes(run.key_in(domain)) for domain in domains)
+        domain_rollout = parse_domain_rollout_name(item)
+        path = self._state.authority.get_path(domain_rollout.domain) or ()
+        domains = [domain_rollout.owner] if domain_rollout.is_owner else path
+        return any(missed.includes(domain_rollout.key_in(domain)) for domain in domains)
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
-        run = parse_run_name(item)
-        if self._scope.hides(run.domain):
+        domain_rollout = parse_domain_rollout_name(item)
+        if self._scope.hides(domain_rollout.domain):
             return None
-        status = build_rollout_status(self._state, run)
-        return status if status is not None and _is_listed(self._state, run, status) else None
+        status = build_rollout_status(self._state, domain_rollout)
+        return status if status is not None and _is_listed(self._state, domain_rollout, status) else None
 
-    def _name_share(self, run: DomainRun) -> Iterator[str]:
-        """Yields the name of the observed share of a run's rollout, if there is one."""
-        share = run._replace(domain=self._share_domain)
-        if not share.is_owner and self._is_on_share_path(run.owner) and self._is_known(share):
+    def _name_share(self, domain_rollout: DomainRollout) -> Iterator[str]:
+        """Yields the name of the observed share of a domain rollout's rollout, if there is one."""
+        share = domain_rollout._replace(domain=self._share_domain)
+        if not share.is_owner and self._is_on_share_path(domain_rollout.owner) and self._is_known(share):
             yield share.share_name
 
     def _is_on_share_path(self, domain: str) -> bool:
         return bool(self._share_domain) and self._state.authority.is_within(self._share_domain, domain)
 
-    def _is_known(self, share: DomainRun) -> bool:
+    def _is_known(self, share: DomainRollout) -> bool:
         """Returns whether the share has nodes, or had some during this watch. Other names must stay hidden."""
         if has_nodes(self._state, share):
             self._known_shares.add(share)

@@ -1,8 +1,8 @@
 """Coalesces the progress updates of a domain with many children.
 
-A domain's run record is sent to every child, and each child then re-evaluates the rollout. The counts in that record
-change with every report from any child, but no child acts on them while the nodes merely advance through their steps.
-Such progress is therefore recorded at an interval that grows with the number of children.
+A domain's rollout record is sent to every child, and each child then re-evaluates the rollout. The counts in that
+record change with every report from any child, but no child acts on them while the nodes merely advance through their
+steps. Such progress is therefore recorded at an interval that grows with the number of children.
 
 Invariant: the recorded counts can understate progress, but never failures. A domain decides from its children's records
 and its own nodes. It immediately records a failure, a slot transfer, and the start or end of a wave's updates.
@@ -13,10 +13,10 @@ from __future__ import annotations
 from typing import Final
 
 from controller.features.rollouts.counts import ACTIVE, IN_PROGRESS, count_nodes
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import get_effective_ms
 from federation.state.state import FederationState
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 
 #: Limits the progress that a domain sends to its children to two frames per second, until the maximum is reached.
 INTERVAL_PER_CHILD_MS: Final = 500
@@ -28,20 +28,26 @@ MAX_INTERVAL_MS: Final = 5_000
 _MAX_COUNT: Final = 2**32 - 1
 
 
-def find_write_time_ms(state: FederationState, run: DomainRun, record: RolloutRun, now_ms: int) -> int | None:
-    """Returns until when a run's next `record` may wait, or None if it may not. Times are Unix milliseconds."""
-    key = run.key_in(run.domain)
+def find_write_time_ms(
+    state: FederationState, domain_rollout: DomainRollout, record: DomainRolloutRecord, now_ms: int
+) -> int | None:
+    """Returns until when a domain rollout's next `record` may wait, or None if it may not. Times are Unix
+    milliseconds.
+    """
+    key = domain_rollout.key_in(domain_rollout.domain)
     if (last_write := state.winner(key)) is None:
         return None
-    child_count = len(state.authority.list_children(run.domain))
+    child_count = len(state.authority.list_children(domain_rollout.domain))
     written_ms = get_effective_ms(state, key, last_write)
     due_ms = written_ms + min(child_count * INTERVAL_PER_CHILD_MS, MAX_INTERVAL_MS)
     may_wait = written_ms <= now_ms < due_ms and is_routine_progress(last_write.body(), record)
     return due_ms if may_wait else None
 
 
-def is_routine_progress(old: RolloutRun, new: RolloutRun) -> bool:
-    """Returns whether two run records differ only in nodes that have advanced, within waves that are still updating."""
+def is_routine_progress(old: DomainRolloutRecord, new: DomainRolloutRecord) -> bool:
+    """Returns whether two rollout records differ only in nodes that have advanced, within waves that are still
+    updating.
+    """
     if old.waves == new.waves or new.needed > old.needed:
         return False
     return _without_progress(old) == _without_progress(new) and all(
@@ -53,9 +59,9 @@ def is_routine_progress(old: RolloutRun, new: RolloutRun) -> bool:
     )
 
 
-def _without_progress(record: RolloutRun) -> RolloutRun:
+def _without_progress(record: DomainRolloutRecord) -> DomainRolloutRecord:
     """Returns a copy of a record with all active nodes counted as succeeded, and no reason, which cites counts."""
-    copy = RolloutRun()
+    copy = DomainRolloutRecord()
     copy.CopyFrom(record)
     copy.used, copy.needed, copy.reason = 0, 0, ""
     for wave in copy.waves:

@@ -8,18 +8,18 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
-from controller.features.rollouts.access import resolve_run, takes_part
-from controller.features.rollouts.rollout import read_rollout, read_run_record
-from controller.features.rollouts.status import build_rollout_message, parse_run_name
+from controller.features.rollouts.access import resolve_domain_rollout, takes_part
+from controller.features.rollouts.rollout import read_rollout, read_rollout_record
+from controller.features.rollouts.status import build_rollout_message, parse_domain_rollout_name
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_GROUPS, MAX_TTL_MS, exception_key
 from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
 from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, find_node_placement, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
@@ -58,7 +58,7 @@ class RolloutControl(ServicePart):
     async def control_rollout(self, request: ControlRolloutRequest, caller: Caller) -> ControlRolloutResponse:
         """Approves, pauses, resumes, aborts, retries or undoes a rollout, or grants it an exception.
 
-        An action on a share applies only to the share's subtree. See `resolve_run`.
+        An action on a share applies only to the share's subtree. See `resolve_domain_rollout`.
 
         Raises `InvalidField`, `NotFound`, `EtagMismatch`, `AccessDenied` if an author tries to approve or the caller
         may not override a freeze, and `WrongState` if the action does not apply.
@@ -66,27 +66,29 @@ class RolloutControl(ServicePart):
         is_job = request.name.split("/")[2:3] == [_JOB.collection]
         kind = _JOB if is_job else POLICY
         _validate(request, is_job=is_job)
-        run, method = parse_run_name(request.name), method_for_request(request)
+        domain_rollout, method = parse_domain_rollout_name(request.name), method_for_request(request)
         if request.action in LOCAL_ACTIONS:
-            run = await resolve_run(self._replica, request.name, Role.DOMAIN_ADMIN, method, caller)
+            domain_rollout = await resolve_domain_rollout(
+                self._replica, request.name, Role.DOMAIN_ADMIN, method, caller
+            )
             # The master-of-record must not resolve the name differently.
-            request.name = run.share_name
+            request.name = domain_rollout.share_name
         else:
-            self._replica.authorizer.require(Role.DOMAIN_ADMIN, method, caller, run.domain)
-            if not (run.is_owner or request.action == ROLLOUT_ACTION_OVERRIDE):
-                raise InvalidField("action", f"applies only to the whole rollout, {run.name}")
-        domain, subject = run.domain, run.subject
-        revision, is_visible = "", await takes_part(self._replica, run)
+            self._replica.authorizer.require(Role.DOMAIN_ADMIN, method, caller, domain_rollout.domain)
+            if not (domain_rollout.is_owner or request.action == ROLLOUT_ACTION_OVERRIDE):
+                raise InvalidField("action", f"applies only to the whole rollout, {domain_rollout.name}")
+        domain, subject = domain_rollout.domain, domain_rollout.subject
+        revision, is_visible = "", await takes_part(self._replica, domain_rollout)
 
         def decide(context: WriteContext) -> None:
             nonlocal revision
             state_view = context.proposal
             check_domain(state_view, domain)
-            check_etag(request.etag, kind.etag(state_view, run.owner, subject), request.name)
+            check_etag(request.etag, kind.etag(state_view, domain_rollout.owner, subject), request.name)
             if request.action == ROLLOUT_ACTION_OVERRIDE:
-                self._grant_exception(context, run, request, caller)
-            elif not run.is_owner:
-                revision = _control_share(context, run, request)
+                self._grant_exception(context, domain_rollout, request, caller)
+            elif not domain_rollout.is_owner:
+                revision = _control_share(context, domain_rollout, request)
             elif not is_job:
                 history = read_policy_history(state_view, domain, subject.partition("/")[2])
                 revision = _control_policy(context, history, request)
@@ -105,34 +107,43 @@ class RolloutControl(ServicePart):
         return reply
 
     def _grant_exception(
-        self, context: WriteContext, run: DomainRun, request: ControlRolloutRequest, caller: Caller
+        self, context: WriteContext, domain_rollout: DomainRollout, request: ControlRolloutRequest, caller: Caller
     ) -> None:
-        """Authorizes, audits and records an exception in the run's domain. A TTL of zero ends the exception."""
+        """Authorizes, audits and records an exception in the domain rollout's domain. A TTL of zero ends the
+        exception.
+        """
         state_view, now_ms = context.proposal, context.proposal.wall_ms
-        rollout = read_rollout(state_view, run)
-        if rollout is None or not get_authority_table(state_view).is_within(run.domain, run.owner):
+        rollout = read_rollout(state_view, domain_rollout)
+        if rollout is None or not get_authority_table(state_view).is_within(
+            domain_rollout.domain, domain_rollout.owner
+        ):
             raise NotFound(
-                f"domain {run.domain} neither declares nor inherits {run.name}", subject=request.name, domain=run.domain
+                f"domain {domain_rollout.domain} neither declares nor inherits {domain_rollout.name}",
+                subject=request.name,
+                domain=domain_rollout.domain,
             )
-        key = exception_key(run.domain, run.name)
+        key = exception_key(domain_rollout.domain, domain_rollout.name)
         ttl_ms = request.ttl.ToMilliseconds() if request.HasField("ttl") else DEFAULT_TTL_MS
         exception = RolloutException(reason=request.reason, expire_time=timestamp(now_ms + ttl_ms))
         if ttl_ms:
             if rollout.job:
                 _require_running(rollout.job, now_ms)
                 exception.job_create_time.FromMilliseconds(rollout.job.create_ms)
-                check_autonomy(context, permissions_to_run(rollout.job.spec.action), run.domain)
+                check_autonomy(context, permissions_to_run(rollout.job.spec.action), domain_rollout.domain)
             elif rollout.history:
-                check_autonomy(context, permissions_to_roll_out(rollout.history), run.domain)
+                check_autonomy(context, permissions_to_roll_out(rollout.history), domain_rollout.domain)
             if request.lifts_freezes or not request.groups:
                 exception.freeze_domain = authorize_exception(
-                    state_view, self._replica.authorizer, caller, run.domain, now_ms
+                    state_view, self._replica.authorizer, caller, domain_rollout.domain, now_ms
                 )
-            self._require_groups(state_view, run.domain, request.groups)
+            self._require_groups(state_view, domain_rollout.domain, request.groups)
             exception.groups.extend(sorted(set(request.groups)))
-            audit_override(context, caller, [run.domain], request.name, request.reason)
+            audit_override(context, caller, [domain_rollout.domain], request.name, request.reason)
         elif (key.read(state_view) or RolloutException()).expire_time.ToMilliseconds() <= now_ms:
-            raise WrongState(f"domain {run.domain} has no active exception for {run.name}", subject=request.name)
+            raise WrongState(
+                f"domain {domain_rollout.domain} has no active exception for {domain_rollout.name}",
+                subject=request.name,
+            )
         context.write(*key, exception)
 
     def _require_groups(self, state_view: StateView, domain: str, names: Collection[str]) -> None:
@@ -177,25 +188,27 @@ def _control_policy(context: WriteContext, history: PolicyHistory, request: Cont
     return draft_policy_action(state_view, context.write, history, request, principal, state_view.wall_ms)
 
 
-def _control_share(context: WriteContext, run: DomainRun, request: ControlRolloutRequest) -> str:
+def _control_share(context: WriteContext, domain_rollout: DomainRollout, request: ControlRolloutRequest) -> str:
     """Records a local action on an inherited rollout. Returns the ID of the affected revision, unless it is a job.
 
     No autonomy is required: a stop only protects the subtree, and a resume or retry only continues what the owner has
     already decided.
     """
     state_view = context.proposal
-    rollout = read_rollout(state_view, run)
+    rollout = read_rollout(state_view, domain_rollout)
     if rollout is None or (source := rollout.job or rollout.history) is None:
-        raise NotFound(f"{run.name} not found on this controller", subject=request.name)
+        raise NotFound(f"{domain_rollout.name} not found on this controller", subject=request.name)
     if job := rollout.job:
         _require_controllable(job, request, state_view.wall_ms)
-        record = read_run_record(state_view, run, rollout.lead_domain)
+        record = read_rollout_record(state_view, domain_rollout, rollout.lead_domain)
         has_completed = record.state == ROLLOUT_STATE_COMPLETED and rollout.matches_record(record)
         # A job can complete during the pause of a subtree whose nodes had all started it.
         if has_completed and request.action != ROLLOUT_ACTION_RESUME:
-            raise WrongState(f"{job.name} has completed; create a job in {run.domain} to repeat it", subject=job.name)
+            raise WrongState(
+                f"{job.name} has completed; create a job in {domain_rollout.domain} to repeat it", subject=job.name
+            )
     revision = draft_local_action(
-        state_view, context.write, run, source, request, context.principal, state_view.wall_ms
+        state_view, context.write, domain_rollout, source, request, context.principal, state_view.wall_ms
     )
     if revision:
         context.add_audit_details({"revision": revision})

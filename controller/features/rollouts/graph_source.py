@@ -1,6 +1,6 @@
 """Classifies the nodes of a subtree for the graph's view of a rollout.
 
-Run records would not do: they omit domains that have not reported yet, and say nothing about individual nodes.
+Rollout records would not do: they omit domains that have not reported yet, and say nothing about individual nodes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from controller.features.rollouts.access import takes_part
 from controller.features.rollouts.counts import ACTIVE, NODE_STATES
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout
-from controller.features.rollouts.status import parse_run_name
+from controller.features.rollouts.status import parse_domain_rollout_name
 from controller.features.rollouts.waves import is_reachable
 from controller.readmodel.row_groups import Rows
 from controller.readmodel.snapshot import Snapshot
@@ -28,7 +28,7 @@ async def classify_nodes(replica: Replica, name: str, domain: str) -> dict[str, 
         return None
     if nodes is None:
         return None
-    columns, domains = replica.nodes.columns, replica.nodes.tree.subtree(nodes.rollout.run.domain)
+    columns, domains = replica.nodes.columns, replica.nodes.tree.subtree(nodes.rollout.domain_rollout.domain)
     snapshot = Snapshot.from_freshness(columns, get_current_freshness(replica), domains)
     selection = nodes.classify(snapshot, np.flatnonzero(columns.in_domains(set(domains))))
     is_deferred = selection.in_state("ready") & ~is_reachable(snapshot, selection.rows)
@@ -41,10 +41,10 @@ async def classify_nodes(replica: Replica, name: str, domain: str) -> dict[str, 
 
 async def _load_classifier(replica: Replica, name: str, domain: str) -> RolloutNodes | None:
     """Returns the classifier for the part of a staged rollout that lies within `domain`, or None if there is none."""
-    run, tree = parse_run_name(name), replica.state.authority
-    if not tree.is_within(run.domain, domain):
-        run = run._replace(domain=domain)
-    if not (tree.is_within(run.domain, run.owner) and await takes_part(replica, run)):
+    domain_rollout, tree = parse_domain_rollout_name(name), replica.state.authority
+    if not tree.is_within(domain_rollout.domain, domain):
+        domain_rollout = domain_rollout._replace(domain=domain)
+    if not (tree.is_within(domain_rollout.domain, domain_rollout.owner) and await takes_part(replica, domain_rollout)):
         return None
-    rollout = read_rollout(replica.state, run)
+    rollout = read_rollout(replica.state, domain_rollout)
     return RolloutNodes(replica.state, rollout) if rollout and rollout.is_staged else None

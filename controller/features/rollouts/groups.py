@@ -19,8 +19,8 @@ from controller.fleet.assignment.redundancy_groups import (
     find_group_rule,
 )
 from controller.fleet.commands.targets import delivering_controller
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import get_excepted_groups
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, get_authority_table
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
@@ -32,20 +32,27 @@ MAX_GROUP_WARNINGS: Final = 8
 
 
 class GroupLimits:
-    """The redundancy groups that restrict a run, at the time of `snapshot`. `rule` is the rule of the run's domain."""
+    """The redundancy groups that restrict a domain rollout, at the time of `snapshot`. `rule` is the rule of the domain
+    rollout's domain.
+    """
 
     def __init__(
-        self, state_view: StateView, index: GroupIndex, snapshot: Snapshot, run: DomainRun, rule: GroupRule
+        self,
+        state_view: StateView,
+        index: GroupIndex,
+        snapshot: Snapshot,
+        domain_rollout: DomainRollout,
+        rule: GroupRule,
     ) -> None:
         self._index, self._snapshot, self._label = index, snapshot, rule.label
-        controller = delivering_controller(get_authority_table(state_view), run.domain)
+        controller = delivering_controller(get_authority_table(state_view), domain_rollout.domain)
         domains = index.find_domains(rule).get(controller, set())
         rows, codes = index.find_members(snapshot, rule.label, domains)
         is_unavailable, is_change, may_be_serving, has_failed = index.find_unavailable(snapshot, rows)
         self._unavailable_rows = rows[is_unavailable]
         names = index.get_group_names(rule.label)
         limits = np.full(len(names), rule.max_unavailable)
-        excepted_groups = get_excepted_groups(state_view, run.domain, run.name, snapshot.now_ms)
+        excepted_groups = get_excepted_groups(state_view, domain_rollout.domain, domain_rollout.name, snapshot.now_ms)
         limits[[0, *names.existing_codes(excepted_groups)]] = len(snapshot.columns) + 1
 
         def count_others(mask: Mask) -> Rows:
@@ -92,15 +99,16 @@ class GroupLimits:
         return np.where(has_failed, earliest_waves[codes], waves)
 
 
-def find_group_blocking_run(
-    state_view: StateView, index: GroupIndex, run: DomainRun, node: str, now_ms: int
+def find_group_blocking_rollout(
+    state_view: StateView, index: GroupIndex, domain_rollout: DomainRollout, node: str, now_ms: int
 ) -> GroupStatus | None:
-    """Returns the status of a node's redundancy group if the group keeps a run from changing the node, or else None.
+    """Returns the status of a node's redundancy group if the group keeps a domain rollout from changing the node, or
+    else None.
 
     Unlike `GroupLimits`, this reads the members' records, so the result is exact.
     """
-    excepted_groups = get_excepted_groups(state_view, run.domain, run.name, now_ms)
-    return find_blocking_group(state_view, index.find_nodes, run.domain, node, excepted_groups)
+    excepted_groups = get_excepted_groups(state_view, domain_rollout.domain, domain_rollout.name, now_ms)
+    return find_blocking_group(state_view, index.find_nodes, domain_rollout.domain, node, excepted_groups)
 
 
 def group_warnings(
@@ -116,8 +124,8 @@ def group_warnings(
     columns, groups = snapshot.columns, set[Group]()
     for row in _find_partners_of_down_members(state_view, index, snapshot, rows)[:MAX_PLANNED_NODES]:
         node = columns.ids.get_id(row)
-        run = DomainRun(columns.values["domain"].values[columns.column("domain")[row]], owner, subject)
-        status = find_group_blocking_run(state_view, index, run, node, snapshot.now_ms)
+        domain_rollout = DomainRollout(columns.values["domain"].values[columns.column("domain")[row]], owner, subject)
+        status = find_group_blocking_rollout(state_view, index, domain_rollout, node, snapshot.now_ms)
         if status is None or status.group in groups:
             continue
         if len(groups) == MAX_GROUP_WARNINGS:

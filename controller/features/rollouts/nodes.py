@@ -15,7 +15,7 @@ import numpy as np
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
 from controller.features.rollouts.groups import GroupLimits
-from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_run_record
+from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_rollout_record
 from controller.features.rollouts.verdict import count_open_waves
 from controller.features.rollouts.waves import MAX_WAVES, Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment import states as step_states
@@ -102,9 +102,9 @@ class LocalNodeSummary(NamedTuple):
     candidate: CanaryCandidate | None = None
     #: The IDs of the failed nodes, sorted.
     failed: Sequence[str] = ()
-    #: See `RolloutRun.waits`.
+    #: See `DomainRolloutRecord.waits`.
     waits: Sequence[WaveWait] = ()
-    #: See `RolloutRun.sample_failure`.
+    #: See `DomainRolloutRecord.sample_failure`.
     sample_failure: str = ""
 
     @property
@@ -150,7 +150,7 @@ class RolloutSelection(NamedTuple):
         return [Counts(**dict(zip(NODE_STATES, row, strict=True))) for row in cells.reshape(-1, state_count).tolist()]
 
     def summary(self, wave_count: int) -> LocalNodeSummary:
-        """Summarizes these nodes for the domain's run record."""
+        """Summarizes these nodes for the domain's rollout record."""
         if not len(self.rows):
             return LocalNodeSummary([Counts() for _ in range(wave_count)])
         is_candidate = (self.in_state("ready") & self.flag_mask("changes")) | self.in_state(*IN_PROGRESS)
@@ -244,11 +244,13 @@ class RolloutNodes:
 
     def __init__(self, state_view: StateView, rollout: Rollout) -> None:
         self._state_view, self.rollout = state_view, rollout
-        run, strategy = rollout.run, rollout.strategy
+        domain_rollout, strategy = rollout.domain_rollout, rollout.strategy
         self.wave_count = len(strategy.waves) + 1
-        self._waves = Waves(run.name, strategy)
-        self._condition = build_rollout_filter(strategy.condition, run.owner)
-        self._job_filter = build_rollout_filter(rollout.job.spec.node_filter if rollout.job else "", run.owner)
+        self._waves = Waves(domain_rollout.name, strategy)
+        self._condition = build_rollout_filter(strategy.condition, domain_rollout.owner)
+        self._job_filter = build_rollout_filter(
+            rollout.job.spec.node_filter if rollout.job else "", domain_rollout.owner
+        )
         self._classes: dict[tuple[int, bool], NodeClass] = {}
         #: The interners of the codes in the keys of `_classes`.
         self._interners: tuple[object, ...] = ()
@@ -261,14 +263,14 @@ class RolloutNodes:
         obeys_windows: bool = True,
         groups: GroupIndex | None = None,
     ) -> RolloutSelection:
-        """Classifies the nodes in `rows` (by default, the run's whole domain), and marks unavailable nodes as
-        deferred. Redundancy groups are ignored unless `groups` is given.
+        """Classifies the nodes in `rows` (by default, the domain rollout's whole domain), and marks unavailable nodes
+        as deferred. Redundancy groups are ignored unless `groups` is given.
         """
         if rows is None:
-            rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
-        run, group_limits = self.rollout.run, None
-        if groups is not None and (rule := find_group_rule(self._state_view, run.domain)):
-            group_limits = GroupLimits(self._state_view, groups, snapshot, run, rule)
+            rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.domain_rollout.domain}))
+        domain_rollout, group_limits = self.rollout.domain_rollout, None
+        if groups is not None and (rule := find_group_rule(self._state_view, domain_rollout.domain)):
+            group_limits = GroupLimits(self._state_view, groups, snapshot, domain_rollout, rule)
         selection = self.classify(snapshot, rows, group_limits)
         if not any(node_class.is_behind for node_class in selection.classes):
             return selection
@@ -303,7 +305,7 @@ class RolloutNodes:
             return RolloutSelection(snapshot, rows, rows, rows, rows, [])
         rollout = self.rollout
         rows = rows[~snapshot.in_stages((LifecycleStage.RETIRED,), rows)]
-        lead_record = read_run_record(self._state_view, rollout.run, rollout.lead_domain)
+        lead_record = read_rollout_record(self._state_view, rollout.domain_rollout, rollout.lead_domain)
         if not rollout.matches_record(lead_record):
             lead_record.Clear()
         canaries = [row for node in lead_record.canaries if (row := snapshot.columns.ids.find_row(node)) is not None]
@@ -340,10 +342,12 @@ class RolloutNodes:
         snapshot, rows = selection.snapshot, selection.rows[selection.flag_mask("is_behind")]
         if not len(rows):
             return None
-        run = self.rollout.run
+        domain_rollout = self.rollout.domain_rollout
         deadlines_ms = [
             check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms).until_ms,
-            get_restrictions(self._state_view, run.domain, run.name, snapshot.now_ms).exception_end_ms,
+            get_restrictions(
+                self._state_view, domain_rollout.domain, domain_rollout.name, snapshot.now_ms
+            ).exception_end_ms,
         ]
         if self.rollout.strategy.condition and is_reachable(snapshot, rows).any():
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
@@ -382,7 +386,7 @@ class RolloutNodes:
         nodes.
         """
         values = snapshot.columns.values["constraints"].values
-        return get_inherited_constraints(self._state_view, self.rollout.run.domain) + [
+        return get_inherited_constraints(self._state_view, self.rollout.domain_rollout.domain) + [
             ConstraintLevel("", node_pb2.Constraints.FromString(values[code]))
             for code in np.unique(snapshot.column("constraints", rows)).tolist()
         ]
@@ -424,7 +428,9 @@ class RolloutNodes:
                 return _classify_for_job(
                     rollout, assignment, is_selected=bool(inputs[node_index]), is_open=bool(is_open[node_index])
                 )
-            policy_status = parse_policy_status(values["policy_statuses"].values[inputs[node_index]], rollout.run.name)
+            policy_status = parse_policy_status(
+                values["policy_statuses"].values[inputs[node_index]], rollout.domain_rollout.name
+            )
             # The policy status is based on the last report, which an update in progress is about to invalidate.
             may_change = policy_status is None or policy_status.changes or find_step_in_progress(assignment) is not None
             is_no_op = changes_nothing and not may_change
@@ -523,7 +529,7 @@ def _classify_at_target(policy_status: NodePolicyStatus | None, step: Step, targ
 
 def _classify_for_job(rollout: Rollout, assignment: Assignment, *, is_selected: bool, is_open: bool) -> NodeClass:
     """Determines a node's state and next step in a job rollout. `is_open` is whether the node's wave has started."""
-    step = find_step(assignment, rollout.run.name) or Step()
+    step = find_step(assignment, rollout.domain_rollout.name) or Step()
     # Compare deadlines to distinguish this job from a deleted job with the same name.
     has_started = rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
     if has_started and not (

@@ -8,10 +8,10 @@ import numpy as np
 
 from controller.features.rollouts.engine import find_policies_behind
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import read_rollout, read_run_record
-from controller.features.rollouts.status import parse_run_name
+from controller.features.rollouts.rollout import read_rollout, read_rollout_record
+from controller.features.rollouts.status import parse_domain_rollout_name
 from controller.features.rollouts.waves import Rows, is_reachable
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.readmodel.columns import Column, NodeColumns
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
@@ -34,14 +34,16 @@ def pending_rollouts(state: FederationState, columns: NodeColumns, rows: Rows, n
     codes, indexes = np.unique(columns.column("policy_statuses", rows), return_inverse=True)
     policy_statuses = columns.values["policy_statuses"].values
     counts: Column = np.array([len(find_policies_behind(policy_statuses[code])) for code in codes], np.int32)[indexes]
-    jobs: dict[DomainRun, set[str]] = defaultdict(set)
+    jobs: dict[DomainRollout, set[str]] = defaultdict(set)
     for code in np.unique(columns.column("domain", rows)):
         domain = columns.values["domain"].values[code]
         for owner in state.authority.get_path(domain) or ():
             for subject in state.iter_subjects(owner, "jobs"):
-                jobs[DomainRun(owner, owner, subject)].add(domain)
-    for run, domains in jobs.items():
-        if read_run_record(state, run, run.owner).state in _ENDED or not (rollout := read_rollout(state, run)):
+                jobs[DomainRollout(owner, owner, subject)].add(domain)
+    for domain_rollout, domains in jobs.items():
+        if read_rollout_record(state, domain_rollout, domain_rollout.owner).state in _ENDED or not (
+            rollout := read_rollout(state, domain_rollout)
+        ):
             continue
         try:
             nodes = RolloutNodes(state, rollout)
@@ -67,7 +69,7 @@ def explain_wait(
     """
     snapshot, rows = Snapshot(columns, now_ms, {}), np.array([row])
     domain = columns.values["domain"].values[columns.column("domain")[row]]
-    if (rollout := read_rollout(state, parse_run_name(delay.policy)._replace(domain=domain))) is None:
+    if (rollout := read_rollout(state, parse_domain_rollout_name(delay.policy)._replace(domain=domain))) is None:
         return
     try:
         selection = RolloutNodes(state, rollout).select(snapshot, rows, groups=groups)

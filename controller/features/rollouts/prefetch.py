@@ -18,11 +18,11 @@ import numpy as np
 from controller.features.rollouts.counts import count_nodes
 from controller.features.rollouts.engine import affects_assignments
 from controller.features.rollouts.nodes import RolloutNodes
-from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
+from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in, parse_record_subject
 from controller.fleet.supply.platforms import get_required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.nodelink.link_manager import LinkManager
@@ -81,9 +81,10 @@ class ReleasePrefetcher:
         self._replica, self._state = replica, replica.state
         self._links, self._withheld = links.links, links.drift_corrector.withheld
         self._payloads = payloads
-        #: The prefetch plan of each run that has waiting nodes. A value of None means that the plan must be recomputed.
-        self._plans: dict[DomainRun, _PrefetchPlan | None] = {}
-        #: The domains whose runs must be listed again, because their master-of-record may have changed.
+        #: The prefetch plan of each domain rollout that has waiting nodes. A value of None means that the plan must be
+        #: recomputed.
+        self._plans: dict[DomainRollout, _PrefetchPlan | None] = {}
+        #: The domains whose domain rollouts must be listed again, because their master-of-record may have changed.
         self._unscanned_domains = set(self._state.authority.records)
         #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
         self._changed_nodes: set[str] = set()
@@ -114,9 +115,11 @@ class ReleasePrefetcher:
         if applied.authority_changed:
             self._unscanned_domains |= applied.authority_domains
             self._plans = dict.fromkeys(self._plans)
-        for key in applied.select_keys(aspects.ROLLOUT_RUN):
-            if (run := parse_run_subject(key.domain, key.subject)) and self._is_master_of_record(run.domain):
-                self._plans.setdefault(run)
+        for key in applied.select_keys(aspects.DOMAIN_ROLLOUT):
+            if (domain_rollout := parse_record_subject(key.domain, key.subject)) and self._is_master_of_record(
+                domain_rollout.domain
+            ):
+                self._plans.setdefault(domain_rollout)
         if self._plans:
             if any(map(affects_assignments, applied.non_node_keys())):
                 self._plans = dict.fromkeys(self._plans)
@@ -124,7 +127,7 @@ class ReleasePrefetcher:
             self._changed_nodes.update(key.subject for key in applied.select_keys(*_NODE_ASPECTS))
             reporting_subjects = (key.subject for key in applied.select_keys(aspects.ACTUAL_STATE))
             self._changed_nodes.update(self._nodes_without_report.intersection(reporting_subjects))
-            if applied.select_keys(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
+            if applied.select_keys(aspects.DOMAIN_ROLLOUT, aspects.LINK_STATE, aspects.LIFECYCLE):
                 for plan in filter(None, self._plans.values()):
                     plan.cached_rows = None
 
@@ -138,8 +141,8 @@ class ReleasePrefetcher:
         for node in [node_id for node_id in self._withheld if self._links.get(node_id) is None]:
             del self._withheld[node]
         releases_by_node, contents = (defaultdict(bytes, self._withheld), set(self._withheld.values()))
-        for run in list(self._plans):
-            if (plan := self._get_plan(run)) is None:
+        for domain_rollout in list(self._plans):
+            if (plan := self._get_plan(domain_rollout)) is None:
                 continue
             plan.codes[[row for row in rows if row < len(plan.codes)]] = _UNKNOWN
             if rows or plan.cached_rows is None:
@@ -155,32 +158,34 @@ class ReleasePrefetcher:
         self._notify(releases_by_node)
 
     async def _scan_domains(self) -> None:
-        """Finds the runs with waiting nodes in the domains that have not been scanned yet."""
+        """Finds the domain rollouts with waiting nodes in the domains that have not been scanned yet."""
         domains, self._unscanned_domains = self._unscanned_domains, set()
         for domain in filter(self._is_master_of_record, sorted(domains)):
-            for run in runs_in(self._state, domain):
-                if self._has_waiting_nodes(run):
-                    self._plans[run] = None
+            for domain_rollout in domain_rollouts_in(self._state, domain):
+                if self._has_waiting_nodes(domain_rollout):
+                    self._plans[domain_rollout] = None
                 await asyncio.sleep(0)
 
-    def _has_waiting_nodes(self, run: DomainRun) -> bool:
-        record = read_run_record(self._state, run, run.domain)
+    def _has_waiting_nodes(self, domain_rollout: DomainRollout) -> bool:
+        record = read_rollout_record(self._state, domain_rollout, domain_rollout.domain)
         return count_nodes(record.waves, "ready", "deferred") > 0
 
     def _is_master_of_record(self, domain: str) -> bool:
         return self._state.authority.is_master_of_record(self._state.controller, domain)
 
-    def _get_plan(self, run: DomainRun) -> _PrefetchPlan | None:
-        """Returns a run's prefetch plan, or None if there is nothing to prefetch. Drops runs without waiting nodes."""
-        state, plan = self._state, self._plans[run]
-        is_waiting = self._is_master_of_record(run.domain) and self._has_waiting_nodes(run)
-        rollout = (plan.nodes.rollout if plan else read_rollout(state, run)) if is_waiting else None
+    def _get_plan(self, domain_rollout: DomainRollout) -> _PrefetchPlan | None:
+        """Returns a domain rollout's prefetch plan, or None if there is nothing to prefetch. Drops domain rollouts
+        without waiting nodes.
+        """
+        state, plan = self._state, self._plans[domain_rollout]
+        is_waiting = self._is_master_of_record(domain_rollout.domain) and self._has_waiting_nodes(domain_rollout)
+        rollout = (plan.nodes.rollout if plan else read_rollout(state, domain_rollout)) if is_waiting else None
         if rollout is None or rollout.job:  # A job installs no releases.
-            del self._plans[run]
+            del self._plans[domain_rollout]
             return None
-        plan = self._plans[run] = plan or _PrefetchPlan(RolloutNodes(state, rollout))
+        plan = self._plans[domain_rollout] = plan or _PrefetchPlan(RolloutNodes(state, rollout))
         index = ReleaseIndex(state)
-        has_artifacts = any(any(index.all_artifacts(domain)) for domain in index.path(run.domain))
+        has_artifacts = any(any(index.all_artifacts(domain)) for domain in index.path(domain_rollout.domain))
         return plan if has_artifacts else None
 
     async def _find_recipients(self, plan: _PrefetchPlan) -> tuple[Rows, Rows]:
@@ -193,7 +198,7 @@ class ReleasePrefetcher:
         codes = plan.codes = np.concatenate([plan.codes, new_row_codes])
         rows, is_recipient = selection.rows, selection.flag_mask("changes")
         if len(unevaluated_rows := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
-            assignments, desired = (Assignments(self._state, rollout.run.domain), DesiredStates(self._state))
+            assignments, desired = (Assignments(self._state, rollout.domain_rollout.domain), DesiredStates(self._state))
             for row in unevaluated_rows.tolist():
                 node = assignments.read_node(f"nodes/{(node_id := columns.ids.get_id(row))}")
                 if not node.report.actual.ByteSize():
@@ -251,5 +256,5 @@ def _get_next_versions(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
     """Returns the version of each component that the node's next step would update."""
     return {
         component.name: component.version
-        for component in node.find_components_to_update(rollout.run.name, rollout.target)
+        for component in node.find_components_to_update(rollout.domain_rollout.name, rollout.target)
     }

@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
-from controller.features.rollouts.rollout import read_rollout, read_run_record
+from controller.features.rollouts.rollout import read_rollout, read_rollout_record
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import Assignment, serialize_outline, write_assignment
@@ -25,7 +25,7 @@ from controller.fleet.assignment.tracking import advance_steps, needs_tracking
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
 from controller.replica.journal import Journal
@@ -70,8 +70,8 @@ _STEP_INPUTS: Final = (
 )
 
 
-class RolloutReconciler(Reconciler[DomainRun | str]):
-    """Reconciles rollout runs, and the nodes ("nodes/{id}") that have active steps."""
+class RolloutReconciler(Reconciler[DomainRollout | str]):
+    """Reconciles domain rollouts, and the nodes ("nodes/{id}") that have active steps."""
 
     commit_interval_s = 0.5
     needs_recovery = True
@@ -84,8 +84,8 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         #: The domain and assignment outline of each node whose steps can be advanced by a report.
         self._tracked_nodes: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
-        #: The runs that were last evaluated while a bundle was only partly imported.
-        self._runs_awaiting_import: set[DomainRun] = set()
+        #: The domain rollouts that were last evaluated while a bundle was only partly imported.
+        self._rollouts_awaiting_import: set[DomainRollout] = set()
         links.session_listeners.append(partial(self.queue.add, _LINKS))
 
     async def run(self, journal: Journal) -> None:
@@ -96,29 +96,29 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             await super().run(journal)
 
     def enqueue_initial(self) -> None:
-        """Queues all runs and all nodes with active steps."""
+        """Queues all domain rollouts and all nodes with active steps."""
         self._engine = Engine(self.state, self.controller_id, self.replica.nodes)
         self._tracked_nodes.clear()
         self._assignments.clear()
         self.queue.add(_LINKS)
-        self.queue.scan(self._engine.runs)
+        self.queue.scan(self._engine.domain_rollouts)
         self.queue.add(_ALL_NODES)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the rollout runs and nodes that a commit affects."""
+        """Queues the domain rollouts and nodes that a commit affects."""
         if applied.authority_changed or applied.select_keys(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.on_commit(applied))
         # The audit entry of an import is committed after the ledger has recorded its end.
-        if self._runs_awaiting_import and not self._has_partial_import():
-            self.queue.add_all(sorted(self._runs_awaiting_import))
-            self._runs_awaiting_import.clear()
+        if self._rollouts_awaiting_import and not self._has_partial_import():
+            self.queue.add_all(sorted(self._rollouts_awaiting_import))
+            self._rollouts_awaiting_import.clear()
         if self._engine.stale_domains:
-            self.queue.scan(self._engine.pop_stale_runs)
+            self.queue.scan(self._engine.pop_stale_rollouts)
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
             self._review_tracked_nodes()
-        elif self._tracked_nodes and any(map(self._has_completed, applied.select_keys(aspects.ROLLOUT_RUN))):
+        elif self._tracked_nodes and any(map(self._has_completed, applied.select_keys(aspects.DOMAIN_ROLLOUT))):
             self._review_tracked_nodes()
         if any(map(self._engine.roles.tracks_steps, applied.authority_domains)):
             self.queue.add(_ALL_NODES)
@@ -132,17 +132,17 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             self.queue.add_all(filter(self._tracked_nodes.__contains__, nodes))
 
     def _has_completed(self, key: Key) -> bool:
-        """Returns whether a run record shows a completed rollout, whose updated nodes no longer need tracking."""
+        """Returns whether a rollout record shows a completed rollout, whose updated nodes no longer need tracking."""
         record = key.read(self.state)
         return record is not None and bool(record.has_completed)
 
     def _on_rows_changed(self, rows: Rows, change: NodeChange) -> None:
         self.queue.add_all(self._engine.on_rows_changed(rows, change))
 
-    async def reconcile(self, key: DomainRun | str) -> ReconcileResult:
-        """Processes one queue key: a rollout run, a node, a connectivity change or a scan of all nodes."""
-        if isinstance(key, DomainRun):
-            return await self._reconcile_run(key)
+    async def reconcile(self, key: DomainRollout | str) -> ReconcileResult:
+        """Processes one queue key: a domain rollout, a node, a connectivity change or a scan of all nodes."""
+        if isinstance(key, DomainRollout):
+            return await self._reconcile_rollout(key)
         if key == _LINKS:
             await self._on_links_changed()
             return None
@@ -152,20 +152,20 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     # Runs.
 
-    async def _reconcile_run(self, run: DomainRun) -> ReconcileResult:
+    async def _reconcile_rollout(self, domain_rollout: DomainRollout) -> ReconcileResult:
         unreachable_children: set[str] = set()
-        if self._engine.has_work(run):
-            await self._load_child_histories(run)
-            unreachable_children.update(await self._check_links(run.domain))
+        if self._engine.has_work(domain_rollout):
+            await self._load_child_histories(domain_rollout)
+            unreachable_children.update(await self._check_links(domain_rollout.domain))
             import_idle = self.replica.import_idle
             while not (import_idle.is_set() and self._engine.refresh(REFRESH_BATCH_ROWS)):
                 await asyncio.sleep(0)
                 await import_idle.wait()
         origin = Origin(self.controller_id, self.replica.incarnation)
         if has_partial_import := self._has_partial_import():
-            self._runs_awaiting_import.add(run)
+            self._rollouts_awaiting_import.add(domain_rollout)
         decision = self._engine.decide(
-            run, origin, wall_clock_ms(), unreachable_children, has_partial_import=has_partial_import
+            domain_rollout, origin, wall_clock_ms(), unreachable_children, has_partial_import=has_partial_import
         )
         if decision is None:
             return None
@@ -178,24 +178,26 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         history = self._handover.ledger.peer(parent.controller) if parent else None
         return history is not None and history.partial_import_counter > 0
 
-    async def _load_child_histories(self, run: DomainRun) -> None:
+    async def _load_child_histories(self, domain_rollout: DomainRollout) -> None:
         """Caches each child's view of a new revision in slices. Otherwise, the first decision would build them all."""
-        children = self.state.authority.list_children(run.domain)
-        rollout = read_rollout(self.state, run) if children and not run.is_job else None
-        if rollout and not rollout.matches_record(read_run_record(self.state, run, run.domain)):
+        children = self.state.authority.list_children(domain_rollout.domain)
+        rollout = read_rollout(self.state, domain_rollout) if children and not domain_rollout.is_job else None
+        if rollout and not rollout.matches_record(
+            read_rollout_record(self.state, domain_rollout, domain_rollout.domain)
+        ):
             async for child in iter_in_slices(children):
-                read_rollout(self.state, run._replace(domain=child))
+                read_rollout(self.state, domain_rollout._replace(domain=child))
 
     async def _on_links_changed(self) -> None:
         """Queues the work that depends on a controller that has connected or disconnected."""
         if self._engine.roles.update(get_current_freshness(self.replica).is_disconnected):
-            self.queue.scan(self._engine.runs)
+            self.queue.scan(self._engine.domain_rollouts)
             self.queue.add(_ALL_NODES)
-        for domain in list(filter(self._engine.active_runs_in, self.state.authority.records)):
+        for domain in list(filter(self._engine.active_rollouts_in, self.state.authority.records)):
             await self._check_links(domain)
 
     async def _check_links(self, domain: str) -> list[str]:
-        """Returns a domain's unreachable children. If that list has changed, also queues the domain's rollout runs."""
+        """Returns a domain's unreachable children. If that list has changed, also queues the domain's rollouts."""
         children = self.state.authority.list_children(domain)
         freshness = get_current_freshness(self.replica)
         unreachable_children = [
@@ -205,28 +207,28 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         ]
         if unreachable_children != self._unreachable_children.get(domain, []):
             self._unreachable_children[domain] = unreachable_children
-            self.queue.add_all(self._engine.active_runs_in(domain))
+            self.queue.add_all(self._engine.active_rollouts_in(domain))
         return unreachable_children
 
     def _write(self, proposal: Proposal, decision: RolloutDecision) -> PendingWrite | None:
         """Adds a decision's writes to the proposed commit, with an audit entry if the rollout changes state or starts a
         wave.
         """
-        run = decision.rollout.run
-        old_record = read_run_record(proposal, run, run.domain)
+        domain_rollout = decision.rollout.domain_rollout
+        old_record = read_rollout_record(proposal, domain_rollout, domain_rollout.domain)
         remainder = self._engine.write(proposal, decision)
-        new_record = read_run_record(proposal, run, run.domain)
+        new_record = read_rollout_record(proposal, domain_rollout, domain_rollout.domain)
         if (new_record.state, new_record.released_waves) != (old_record.state, old_record.released_waves):
             record = audit_pb2.AuditRecord(
                 action="rollout.progressed",
-                resource=run.name,
+                resource=domain_rollout.name,
                 reason=rollout_pb2.RolloutState.Name(new_record.state),
                 message=new_record.reason,
                 origin=audit_pb2.AUDIT_ORIGIN_ROLLOUT,
                 details={"revision": new_record.revision, "released_waves": str(new_record.released_waves)},
             )
-            add_changes(record, changes_between("rollout_run", old_record, new_record))
-            self.audit(proposal, run.domain, record)
+            add_changes(record, changes_between("domain_rollout", old_record, new_record))
+            self.audit(proposal, domain_rollout.domain, record)
         return None if remainder is None else partial(self._write, decision=remainder)
 
     # Nodes.

@@ -13,7 +13,7 @@ import numpy as np
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
-from controller.features.rollouts.api import require_rollout_status, resolve_readable_run
+from controller.features.rollouts.api import require_rollout_status, resolve_readable_rollout
 from controller.features.rollouts.counts import (
     ACTIVE,
     NODE_STATES,
@@ -23,16 +23,16 @@ from controller.features.rollouts.counts import (
     sum_by_wave,
 )
 from controller.features.rollouts.domain_progress import STATES_BY_STATUS, classify_progress, group_progress
-from controller.features.rollouts.groups import find_group_blocking_run
+from controller.features.rollouts.groups import find_group_blocking_rollout
+from controller.features.rollouts.next_record import MAX_EXAMPLES
 from controller.features.rollouts.nodes import NodeClass, RolloutNodes, RolloutSelection, parse_policy_status
 from controller.features.rollouts.rollout import (
     Rollout,
     describe_local_stops,
     get_step_restrictions,
     read_rollout,
-    read_run_record,
+    read_rollout_record,
 )
-from controller.features.rollouts.run import MAX_EXAMPLES
 from controller.features.rollouts.sites import build_site_messages
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
@@ -74,37 +74,41 @@ class RolloutReports(ServicePart):
         Raises `InvalidWrite` or `NotFound`.
         """
         state, page = self._state, parse_page(request)
-        run = await resolve_readable_run(self._replica, request, caller)
+        domain_rollout = await resolve_readable_rollout(self._replica, request, caller)
         await self._replica.nodes.catch_up()
         freshness, reply = (get_current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse())
-        status = await require_rollout_status(self._replica, run)
+        status = await require_rollout_status(self._replica, domain_rollout)
         if not status.HasField("strategy"):
             return reply
-        subtree = [domain for domain in state.authority.list_subtree(run.domain) if is_known_domain(state, domain)]
-        if run.is_owner:
-            connected_domains = set(list_connected_subtree(state.authority, run.domain))
+        subtree = [
+            domain for domain in state.authority.list_subtree(domain_rollout.domain) if is_known_domain(state, domain)
+        ]
+        if domain_rollout.is_owner:
+            connected_domains = set(list_connected_subtree(state.authority, domain_rollout.domain))
             # A site's own rollout that has completed needs no newer data.
-            has_site_completed = status.complete and freshness.is_air_gapped(run.domain)
+            has_site_completed = status.complete and freshness.is_air_gapped(domain_rollout.domain)
             if has_site_completed:
                 connected_domains -= {domain for domain in subtree if freshness.is_air_gapped(domain)}
             stale_reasons = freshness.explain_unreachable([domain for domain in subtree if domain in connected_domains])
-            if unreported_domain_count := read_run_record(state, run, run.owner).silent_domains:
+            if unreported_domain_count := read_rollout_record(
+                state, domain_rollout, domain_rollout.owner
+            ).silent_domains:
                 stale_reasons.append(
                     f"no report on this revision yet from {format_count(unreported_domain_count, 'domain')}"
                 )
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)
             if has_site_completed:
-                reply.reasons.append(f"the counts of air-gapped {run.domain} are last known values")
+                reply.reasons.append(f"the counts of air-gapped {domain_rollout.domain} are last known values")
         unreachable = set(freshness.unexpectedly_unreachable(subtree))
         domain_reports: list[_DomainReport] = []
         groups = self._replica.nodes.groups
         unreported: set[str] = set()
         for name in subtree:
-            if rollout := read_rollout(state, run._replace(domain=name)):
+            if rollout := read_rollout(state, domain_rollout._replace(domain=name)):
                 if not rollout.is_lead and (
                     state.authority.records[name].parent in unreported
-                    or not rollout.matches_record(read_run_record(state, run, name))
+                    or not rollout.matches_record(read_rollout_record(state, domain_rollout, name))
                 ):
                     unreported.add(name)
                 selection = RolloutNodes(state, rollout).select(
@@ -131,7 +135,7 @@ class RolloutReports(ServicePart):
         for report in domain_reports:
             reply.domains.extend(report.budget_usage(remaining_by_site[report.rollout.site]))
         reply.sites.extend(build_site_messages(state, domain_reports[0].rollout))
-        if run.is_owner:
+        if domain_rollout.is_owner:
             reply.warnings.extend(_iter_missing_components(domain_reports))
         failures = [failure for domain in domain_reports if (failure := domain.get_failure_before_abort())]
         reply.warnings.extend(failures[:MAX_EXAMPLES])
@@ -166,7 +170,7 @@ def _iter_progress(
     top = domains[0].rollout
     if top.job and top.job.has_expired(domains[0].selection.snapshot.now_ms):
         return  # The steps of an expired job are pruned, so its nodes can no longer be counted.
-    reports = {each.rollout.run.domain: each for each in domains if len(each.selection.rows)}
+    reports = {each.rollout.domain_rollout.domain: each for each in domains if len(each.selection.rows)}
     last_known = freshness.unreachable_domains(list(reports))
     wave_count, rows = len(status.strategy.waves) + 1, []
     for name, report in reports.items():
@@ -251,8 +255,11 @@ class _DomainReport(NamedTuple):
 
         `remaining_in_site` is the number of nodes that the domain's site, if any, has yet to update.
         """
-        state, run = self.state, self.rollout.run
-        record, parent = (read_run_record(state, run, run.domain), state.authority.records[run.domain].parent)
+        state, domain_rollout = self.state, self.rollout.domain_rollout
+        record, parent = (
+            read_rollout_record(state, domain_rollout, domain_rollout.domain),
+            state.authority.records[domain_rollout.domain].parent,
+        )
         if not (record.holder or self.is_unreachable):
             return
         # A site borrows no slots, and its last known usage would pass for the current one.
@@ -260,18 +267,20 @@ class _DomainReport(NamedTuple):
             return
         # The parent knows every slot that it has granted, even if the domain has not confirmed it.
         may_continue = self.is_unreachable and outstanding_slots(
-            read_run_record(state, run, parent).downstream[record.holder]
+            read_rollout_record(state, domain_rollout, parent).downstream[record.holder]
         )
         open_waves = (
-            record.waves[: read_run_record(state, run, self.rollout.lead_domain).released_waves] if may_continue else ()
+            record.waves[: read_rollout_record(state, domain_rollout, self.rollout.lead_domain).released_waves]
+            if may_continue
+            else ()
         )
         may_update = count_nodes(open_waves, *ACTIVE, "deferred")
-        if self.is_unreachable and run.domain == self.rollout.site:
+        if self.is_unreachable and domain_rollout.domain == self.rollout.site:
             may_update = remaining_in_site
         accounts = () if self.rollout.is_lead else record.upstream.values()
         yield rollout_pb2.RolloutDomain(
-            domain=run.domain,
-            parent="" if run.is_owner else parent,
+            domain=domain_rollout.domain,
+            parent="" if domain_rollout.is_owner else parent,
             granted=disruption_budget(self.rollout.strategy)
             if self.rollout.is_lead
             else sum(account.granted for account in accounts),
@@ -287,7 +296,7 @@ class _DomainReport(NamedTuple):
     def get_failure_before_abort(self) -> str:
         """Returns why one of the domain's nodes failed on the aborted revision, or an empty string."""
         rollout = self.rollout
-        record = read_run_record(self.state, rollout.run, rollout.run.domain)
+        record = read_rollout_record(self.state, rollout.domain_rollout, rollout.domain_rollout.domain)
         is_relevant = rollout.is_aborted and record.revision == rollout.revision
         return record.sample_failure if is_relevant else ""
 
@@ -313,21 +322,24 @@ class _DomainReport(NamedTuple):
 
     def describe_node(self, index: int, state: str, desired_states: DesiredStates) -> rollout_pb2.RolloutNode:
         """Builds the API message for the node at `index` in the selection."""
-        selection, run = self.selection, self.rollout.run
+        selection, domain_rollout = self.selection, self.rollout.domain_rollout
         node = rollout_pb2.RolloutNode(
-            node=selection.node_id(index), domain=run.domain, wave=int(selection.waves[index]) + 1, state=state
+            node=selection.node_id(index),
+            domain=domain_rollout.domain,
+            wave=int(selection.waves[index]) + 1,
+            state=state,
         )
         columns, node_class = (selection.snapshot.columns, selection.classes[selection.class_indexes[index]])
         policy_statuses = columns.values["policy_statuses"].values[
             columns.column("policy_statuses")[selection.rows[index]]
         ]
-        policy_status = parse_policy_status(policy_statuses, run.name) or NodePolicyStatus()
+        policy_status = parse_policy_status(policy_statuses, domain_rollout.name) or NodePolicyStatus()
         match state:
             case "deferred" if self.is_unreachable:
                 condition = "catching up" if self.is_replaying else "disconnected"
-                node.reason = f"domain {run.domain} is {condition}, so the node's state is unknown"
+                node.reason = f"domain {domain_rollout.domain} is {condition}, so the node's state is unknown"
             case "deferred" if self.is_unreported and NODE_STATES[selection.states[index]] in ACTIVE:
-                node.reason = f"no report on this rollout yet from {run.domain}"
+                node.reason = f"no report on this rollout yet from {domain_rollout.domain}"
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
             case "deferred" if self.rollout.local_stops and not node_class.may_step:
@@ -347,11 +359,15 @@ class _DomainReport(NamedTuple):
         return node
 
     def _explain_wait(self, index: int, node_class: NodeClass) -> str:
-        rollout, run = self.rollout, self.rollout.run
+        rollout, domain_rollout = self.rollout, self.rollout.domain_rollout
         if node_class.may_step and self.selection.awaits_earlier_wave()[index]:
-            return f"waiting for wave {self.selection.open_wave_count} in {run.domain}"
+            return f"waiting for wave {self.selection.open_wave_count} in {domain_rollout.domain}"
         if node_class.may_step:
-            return "waiting for a slot in the budget" if read_run_record(self.state, run, run.domain).needed else ""
+            return (
+                "waiting for a slot in the budget"
+                if read_rollout_record(self.state, domain_rollout, domain_rollout.domain).needed
+                else ""
+            )
         if rollout.is_aborted or rollout.is_paused:
             return f"the rollout is {'aborted' if rollout.is_aborted else 'paused'}"
         if rollout.is_withheld:
@@ -360,7 +376,7 @@ class _DomainReport(NamedTuple):
 
     def _explain_deferral(self, index: int, node_class: NodeClass, desired_states: DesiredStates) -> str:
         """Explains why the node at `index` cannot be updated now."""
-        rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
+        rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.domain_rollout.domain
         node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
         restrictions = get_step_restrictions(self.state, rollout, snapshot.now_ms, is_rollback=node_class.is_rollback)
         reasons = list(check_levels(restrictions.levels, snapshot.now_ms).reasons)
@@ -373,10 +389,12 @@ class _DomainReport(NamedTuple):
         elif not is_reachable(snapshot, row)[0]:
             reasons.append("the node is not connected, or not in service")
         active_step = find_step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))
-        if active_step is not None and active_step.source != rollout.run.name:
+        if active_step is not None and active_step.source != rollout.domain_rollout.name:
             reasons.append(f"{active_step.source} is updating the node")
         if node_class.needs_update and (
-            status := find_group_blocking_run(self.state, self.groups, rollout.run, node, snapshot.now_ms)
+            status := find_group_blocking_rollout(
+                self.state, self.groups, rollout.domain_rollout, node, snapshot.now_ms
+            )
         ):
             reasons.append(status.describe(self.state, domain))
         if not reasons and rollout.strategy.condition:
@@ -386,7 +404,7 @@ class _DomainReport(NamedTuple):
     def _get_step_reason(self, node: rollout_pb2.RolloutNode) -> str:
         """Returns the reason for the state of a node's rollout step, with any details that the node reported."""
         state, subject, detail = self.state, f"nodes/{node.node}", ""
-        step = find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()
+        step = find_step(read_assignment(state, node.domain, subject), self.rollout.domain_rollout.name) or Step()
         if node.state == "draining":
             detail = find_drain_reason(step, read_latest_report(state, node.domain, subject))
         elif node.state in ("updating", "silent"):

@@ -3,7 +3,7 @@
 Usually, the controller that serves a domain's nodes is also its master-of-record. If they are different controllers,
 the master-of-record drives rollouts while the two are connected. During a partition it cannot see the nodes, so the
 serving controller *stands in*: it tracks running steps, applies `on_failure`, and starts steps that need no new budget
-slot. A stand-in never writes the run record, so only the master-of-record allocates slots.
+slot. A stand-in never writes the rollout record, so only the master-of-record allocates slots.
 """
 
 from __future__ import annotations

@@ -9,20 +9,20 @@ from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.rollouts import gates, jobs
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
 @dataclass(frozen=True, slots=True)
 class Rollout:
-    """The rollout of a policy or job, as the domain of `run` sees it."""
+    """The rollout of a policy or job, as the domain of `domain_rollout` sees it."""
 
-    run: DomainRun
+    domain_rollout: DomainRollout
     strategy: RolloutStrategy
     #: The ID of the revision that is offered to the domain, or an empty string if there is none.
     revision: str = ""
@@ -41,7 +41,7 @@ class Rollout:
     #: Why the latest change is waiting for approval, or an empty string.
     approval_blocker: str = ""
     skips_waves: bool = False
-    #: See `RolloutRun.epoch`.
+    #: See `DomainRolloutRecord.epoch`.
     epoch: str = ""
     #: The air-gapped site that contains the domain, or an empty string.
     site: str = ""
@@ -55,12 +55,12 @@ class Rollout:
     @property
     def lead_domain(self) -> str:
         """The domain that opens the waves and distributes the budget: the top of the site, or else the owner."""
-        return self.site or self.run.owner
+        return self.site or self.domain_rollout.owner
 
     @property
     def is_lead(self) -> bool:
-        """Whether the run's domain is the lead domain."""
-        return self.run.domain == self.lead_domain
+        """Whether the domain rollout's domain is the lead domain."""
+        return self.domain_rollout.domain == self.lead_domain
 
     @property
     def initial_wave_count(self) -> int:
@@ -73,36 +73,36 @@ class Rollout:
         source = self.job or (self.history and self.history.find(self.revision))
         return source.decisions.local_stops if source else []
 
-    def matches_record(self, record: RolloutRun) -> bool:
+    def matches_record(self, record: DomainRolloutRecord) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
         return bool(record.holder) and (record.revision, record.target) == (self.revision, self.target)
 
 
-def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:
-    """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
-    if run.is_job:
-        job = jobs.read_job(state_view, run.name, run.domain)
-        return _build_job_rollout(run, job) if job else None
-    history = read_policy_history(state_view, run.owner, run.id, run.domain)
-    return _build_policy_rollout(run, history) if history.latest else None
+def read_rollout(state_view: StateView, domain_rollout: DomainRollout) -> Rollout | None:
+    """Returns a domain rollout's rollout, or None if the job does not exist or the policy has never existed."""
+    if domain_rollout.is_job:
+        job = jobs.read_job(state_view, domain_rollout.name, domain_rollout.domain)
+        return _build_job_rollout(domain_rollout, job) if job else None
+    history = read_policy_history(state_view, domain_rollout.owner, domain_rollout.id, domain_rollout.domain)
+    return _build_policy_rollout(domain_rollout, history) if history.latest else None
 
 
-def owner_run_for_key(key: Key) -> DomainRun | None:
-    """Returns the owner domain's run for the policy or job that a key belongs to, or None for unrelated keys."""
-    if run := parse_exception_subject(key.domain, key.subject):
-        return run._replace(domain=run.owner)
+def owner_rollout_for_key(key: Key) -> DomainRollout | None:
+    """Returns the owner domain's rollout for the policy or job that a key belongs to, or None for unrelated keys."""
+    if domain_rollout := parse_exception_subject(key.domain, key.subject):
+        return domain_rollout._replace(domain=domain_rollout.owner)
     if job := jobs.job_for_key(key):
-        return DomainRun(job[0], job[0], f"jobs/{job[1]}")
+        return DomainRollout(job[0], job[0], f"jobs/{job[1]}")
     if policy := get_policy_for_key(key):
-        return DomainRun(policy[0], policy[0], f"policies/{policy[1]}")
+        return DomainRollout(policy[0], policy[0], f"policies/{policy[1]}")
     return None
 
 
-def read_run_record(state_view: StateView, run: DomainRun, domain: str) -> RolloutRun:
+def read_rollout_record(state_view: StateView, domain_rollout: DomainRollout, domain: str) -> DomainRolloutRecord:
     """Returns a copy of a domain's progress record for a rollout, or an empty record if the domain has not
     written one.
     """
-    return run.key_in(domain).read(state_view) or RolloutRun()
+    return domain_rollout.key_in(domain).read(state_view) or DomainRolloutRecord()
 
 
 def get_step_restrictions(
@@ -112,21 +112,21 @@ def get_step_restrictions(
 
     `now_ms` is the current time in milliseconds since the epoch, which determines whether an exception applies.
     """
-    domain, history = rollout.run.domain, rollout.history
+    domain, history = rollout.domain_rollout.domain, rollout.history
     if job := rollout.job:
         return jobs.get_job_restrictions(state_view, job, domain, now_ms)
     if history is None or history.target is None or is_rollback:
-        return get_restrictions(state_view, domain, rollout.run.name, now_ms)
+        return get_restrictions(state_view, domain, rollout.domain_rollout.name, now_ms)
     return gates.get_revision_restrictions(state_view, history.target, domain, now_ms)
 
 
-def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(domain_rollout: DomainRollout, history: PolicyHistory) -> Rollout:
     current, target = history.offered, history.target
     # A site's state describes the revision that it runs. Approvals are up to the owner.
     approval_blocker = "" if history.site else gates.why_unapproved(history)
     if current is None:
         return Rollout(
-            run,
+            domain_rollout,
             history.strategy,
             is_staged=history.is_staged,
             is_stable=True,
@@ -135,7 +135,7 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
             history=history,
         )
     return Rollout(
-        run,
+        domain_rollout,
         history.strategy,
         revision=current.id,
         target=id_or_empty(target),
@@ -156,9 +156,9 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
     )
 
 
-def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
+def _build_job_rollout(domain_rollout: DomainRollout, job: jobs.Job) -> Rollout:
     return Rollout(
-        run,
+        domain_rollout,
         job.spec.strategy,
         revision=job.revision,
         target=job.revision,
@@ -190,7 +190,7 @@ def describe_local_stops(rollout: Rollout) -> str:
         if not stop.abort and stop.domain in aborted_domains:
             continue
         text = f"{'aborted' if stop.abort else 'paused'} in {stop.domain}"
-        if stop.domain == rollout.run.domain:
+        if stop.domain == rollout.domain_rollout.domain:
             text += f" by {stop.principal}" if is_manual(stop) else ""
             text += f": {stop.reason}" if stop.reason else ""
         descriptions.append(text)

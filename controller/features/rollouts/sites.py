@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from controller.features.rollouts.counts import count_nodes, sum_by_wave
 from controller.features.rollouts.progress import is_complete
-from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.fleet.revisions.decisions import (
     MAX_REASON_LENGTH,
     DecisionLogDraft,
@@ -19,31 +19,33 @@ from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.state_view import StateView, summarize_names
 from federation.state.name_collisions import is_hidden_by_collision
 from federation.state.state import FederationState
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1 import rollout_pb2
 
 _MAX_NAMED_SITES = 3
 
 
-def read_site_records(state: FederationState, rollout: Rollout) -> dict[str, RolloutRun]:
-    """Returns the last record of each site below the run's domain. It is empty if the site has not led a rollout."""
-    run, records = rollout.run, {}
-    for site in list_sites(state.authority, run.domain):
+def read_site_records(state: FederationState, rollout: Rollout) -> dict[str, DomainRolloutRecord]:
+    """Returns the last record of each site below the domain rollout's domain. It is empty if the site has not led a
+    rollout.
+    """
+    domain_rollout, records = rollout.domain_rollout, {}
+    for site in list_sites(state.authority, domain_rollout.domain):
         if not is_hidden_by_collision(state, site):
-            record = read_run_record(state, run, site)
+            record = read_rollout_record(state, domain_rollout, site)
             record.reason = record.reason[:MAX_REASON_LENGTH]
             # A record without a state is from the time before the domain became a site.
-            records[site] = record if record.state and record.revision else RolloutRun()
+            records[site] = record if record.state and record.revision else DomainRolloutRecord()
     return records
 
 
-def list_pending_sites(rollout: Rollout, records: Mapping[str, RolloutRun]) -> list[str]:
+def list_pending_sites(rollout: Rollout, records: Mapping[str, DomainRolloutRecord]) -> list[str]:
     """Returns the sites that have not reported that all their nodes have the target."""
     return [site for site, record in records.items() if not (record.target == rollout.target and is_complete(record))]
 
 
-def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, RolloutRun]) -> bool:
+def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, DomainRolloutRecord]) -> bool:
     """Returns whether the target has changed a node of some site, and has passed that site's waves."""
     return any(
         record.target == rollout.target and record.is_stable and count_nodes(record.waves, "succeeded")
@@ -51,7 +53,7 @@ def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, RolloutRun]) ->
     )
 
 
-def describe_pending_sites(rollout: Rollout, pending: Sequence[str], records: Mapping[str, RolloutRun]) -> str:
+def describe_pending_sites(rollout: Rollout, pending: Sequence[str], records: Mapping[str, DomainRolloutRecord]) -> str:
     """Explains which sites a rollout is waiting for. A site that needs a user is named first."""
     if stalled := [site for site in pending if records[site].is_stalled and records[site].revision == rollout.revision]:
         names = summarize_names(stalled, _MAX_NAMED_SITES)
@@ -60,12 +62,12 @@ def describe_pending_sites(rollout: Rollout, pending: Sequence[str], records: Ma
 
 
 def iter_site_failures(
-    state_view: StateView, rollout: Rollout, records: Mapping[str, RolloutRun]
+    state_view: StateView, rollout: Rollout, records: Mapping[str, DomainRolloutRecord]
 ) -> Iterator[RolloutStop]:
     """Yields the stops with which sites have applied `onFailure` to the owner's revision."""
     for site, record in records.items():
         if record.is_stalled and record.revision == rollout.revision:
-            in_site = read_rollout(state_view, rollout.run._replace(domain=site))
+            in_site = read_rollout(state_view, rollout.domain_rollout._replace(domain=site))
             if in_site is not None and in_site.id == rollout.id:
                 yield from in_site.site_stops
 
@@ -75,7 +77,7 @@ def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> DecisionL
 
     Returns None if there is nothing to lift, or if a user has stopped the subdomain too.
     """
-    domain = rollout.run.domain
+    domain = rollout.domain_rollout.domain
     if rollout.id is None or rollout.is_lead:
         return None
     stopped_domains = {stop.domain for stop in rollout.site_stops}
@@ -88,7 +90,7 @@ def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> DecisionL
 
 
 def build_site_messages(state: FederationState, rollout: Rollout) -> Iterator[rollout_pb2.RolloutSite]:
-    """Yields the last known result of each site below the run's domain."""
+    """Yields the last known result of each site below the domain rollout's domain."""
     for site, record in read_site_records(state, rollout).items():
         message = rollout_pb2.RolloutSite(domain=site, state=record.state, reason=record.reason)
         if record.state:
@@ -96,7 +98,7 @@ def build_site_messages(state: FederationState, rollout: Rollout) -> Iterator[ro
             message.state_time.CopyFrom(record.state_time)
         if record.waves:
             message.nodes.CopyFrom(sum_by_wave([[rollout_pb2.RolloutWaveCounts()], record.waves])[0])
-        if in_site := read_rollout(state, rollout.run._replace(domain=site)):
+        if in_site := read_rollout(state, rollout.domain_rollout._replace(domain=site)):
             message.delivery = _describe_delivery(in_site, record)
             message.passed_revision = _find_passed_revision(in_site)
         yield message
@@ -110,7 +112,7 @@ def _find_passed_revision(in_site: Rollout) -> str:
     return ""
 
 
-def _describe_delivery(in_site: Rollout, record: RolloutRun) -> str:
+def _describe_delivery(in_site: Rollout, record: DomainRolloutRecord) -> str:
     """Describes what a site gets beyond what it has reported on, and what is withheld from it."""
     is_reported = in_site.matches_record(record)
     if in_site.history is None:

@@ -1,4 +1,4 @@
-"""Builds a rollout's status from its policy or job and the run records.
+"""Builds a rollout's status from its policy or job and the rollout records.
 
 A *share* is a descendant domain's part of a rollout. It has its own resource name, such as
 "domains/zone/policies/global.sip", so users can read it with a role in that domain alone. A share does not reveal the
@@ -10,58 +10,58 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from controller.features.rollouts.next_record import MAX_EXAMPLES, mark_unreachable
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
-from controller.features.rollouts.rollout import Rollout, describe_local_stops, read_rollout, read_run_record
-from controller.features.rollouts.run import MAX_EXAMPLES, mark_unreachable
+from controller.features.rollouts.rollout import Rollout, describe_local_stops, read_rollout, read_rollout_record
 from controller.features.rollouts.states import AWAITING_USER, UPDATING, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.history import Revision
+from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS, DomainRollout
 from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
 from controller.fleet.rollouts.local_control import iter_local_stops
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.state_view import StateView, get_authority_table, summarize_names
 from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.v1 import rollout_pb2
 
 _NOT_PROCESSED: Final = "the master-of-record has not processed the latest change yet"
 
 
-def parse_run_name(name: str) -> DomainRun:
+def parse_domain_rollout_name(name: str) -> DomainRollout:
     """Parses the resource name of a rollout, or of one domain's part of a rollout. Raises `InvalidField`."""
     match name.split("/"):
-        case ["domains", domain, collection, last] if collection in RUN_COLLECTIONS:
+        case ["domains", domain, collection, last] if collection in RECORD_COLLECTIONS:
             owner, source_id = last.split(".", 1) if "." in last else (domain, last)
             if all(map(is_valid_id, (domain, owner, source_id))):
-                return DomainRun(domain, owner, f"{collection}/{source_id}")
+                return DomainRollout(domain, owner, f"{collection}/{source_id}")
     raise InvalidField("name", 'must be "domains/{domain}/policies/{id}" or "domains/{domain}/jobs/{id}"')
 
 
 def build_rollout_message(state_view: StateView, name: str) -> rollout_pb2.Rollout | None:
     """Returns the status of the rollout with the given resource name, or None if not found. Raises `InvalidField`."""
-    return build_rollout_status(state_view, parse_run_name(name))
+    return build_rollout_status(state_view, parse_domain_rollout_name(name))
 
 
 def build_rollout_status(
-    state_view: StateView, run: DomainRun, *, is_unreachable: bool = False
+    state_view: StateView, domain_rollout: DomainRollout, *, is_unreachable: bool = False
 ) -> rollout_pb2.Rollout | None:
-    """Returns a rollout's status as seen from `run.domain`, or None if the rollout does not exist or is not
+    """Returns a rollout's status as seen from `domain_rollout.domain`, or None if the rollout does not exist or is not
     declared on that domain's path.
 
     Set `is_unreachable` if the domain is disconnected.
     """
     tree = get_authority_table(state_view)
-    is_known = run.domain in tree.records and tree.is_within(run.domain, run.owner)
-    if not is_known or (rollout := read_rollout(state_view, run)) is None:
+    is_known = domain_rollout.domain in tree.records and tree.is_within(domain_rollout.domain, domain_rollout.owner)
+    if not is_known or (rollout := read_rollout(state_view, domain_rollout)) is None:
         return None
-    if run.is_owner:
+    if domain_rollout.is_owner:
         return _build_owner_status(state_view, rollout)
-    record = read_run_record(state_view, run, run.domain)
+    record = read_rollout_record(state_view, domain_rollout, domain_rollout.domain)
     if is_unreachable:
         mark_unreachable(record, rollout)
     share = _build_share_status(state_view, rollout, record)
@@ -75,8 +75,8 @@ def build_rollout_status(
 
 def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:
     """Builds the overall status of a rollout from the record of the domain that owns it."""
-    run, status = rollout.run, _build_base_status(state_view, rollout)
-    owner_record = read_run_record(state_view, run, run.owner)
+    domain_rollout, status = rollout.domain_rollout, _build_base_status(state_view, rollout)
+    owner_record = read_rollout_record(state_view, domain_rollout, domain_rollout.owner)
     approval_blocker = rollout.approval_blocker
     status.state, status.reason = _get_current_state(rollout, owner_record)
     if (users := rollout.stopped_by) and status.state in AWAITING_USER:
@@ -95,19 +95,19 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     aborted_domains = sorted({stop.domain for stop in status.local_stops if stop.abort})
     if aborted_domains and owner_record.is_stalled and status.state in UPDATING:
         status.reason += f"; {summarize_names(aborted_domains, MAX_EXAMPLES)} aborted it locally, and will not report"
-    # An unstaged policy has no run records that would count the nodes that are held back.
+    # An unstaged policy has no rollout records that would count the nodes that are held back.
     is_declared = rollout.history is not None and rollout.history.spec is not None
     if (
         status.complete
         and is_declared
         and not rollout.is_staged
-        and (reason := describe_observe_only(state_view, run.owner))
+        and (reason := describe_observe_only(state_view, domain_rollout.owner))
     ):
         status.state, status.reason, status.complete = rollout_pb2.ROLLOUT_STATE_TAIL, reason, False
     return status
 
 
-def _get_current_state(rollout: Rollout, owner_record: RolloutRun) -> tuple[rollout_pb2.RolloutState, str]:
+def _get_current_state(rollout: Rollout, owner_record: DomainRolloutRecord) -> tuple[rollout_pb2.RolloutState, str]:
     """Returns a rollout's state and reason. The owner's record can lag behind user actions, and is ignored if stale."""
     is_record_current = rollout.matches_record(owner_record)
     if is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
@@ -123,11 +123,15 @@ def _get_current_state(rollout: Rollout, owner_record: RolloutRun) -> tuple[roll
     return owner_record.state, owner_record.reason
 
 
-def _build_share_status(state_view: StateView, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Rollout:
+def _build_share_status(state_view: StateView, rollout: Rollout, record: DomainRolloutRecord) -> rollout_pb2.Rollout:
     """Builds the status of one descendant domain's part of a rollout, without revealing other domains' data."""
-    run, share = rollout.run, _build_base_status(state_view, rollout)
-    share.name = run.share_name
-    share.share_domain, share.awaits_approval, share.approver = (run.domain, bool(rollout.approval_blocker), "")
+    domain_rollout, share = rollout.domain_rollout, _build_base_status(state_view, rollout)
+    share.name = domain_rollout.share_name
+    share.share_domain, share.awaits_approval, share.approver = (
+        domain_rollout.domain,
+        bool(rollout.approval_blocker),
+        "",
+    )
     if share.HasField("strategy"):
         remove_filters(share.strategy)
         share.budget = disruption_budget(rollout.strategy)
@@ -135,7 +139,7 @@ def _build_share_status(state_view: StateView, rollout: Rollout, record: Rollout
         share.state, share.reason = derive_state(RolloutConditions(rollout, is_complete=True))
         share.complete = not share.awaits_approval
         return share
-    lead_record = read_run_record(state_view, run, rollout.lead_domain)
+    lead_record = read_rollout_record(state_view, domain_rollout, rollout.lead_domain)
     share.state, lead_reason = _get_current_state(rollout, lead_record)
     if rollout.matches_record(lead_record):
         share.released_waves = lead_record.released_waves
@@ -143,7 +147,7 @@ def _build_share_status(state_view: StateView, rollout: Rollout, record: Rollout
         if lead_record.state == share.state:
             share.state_time.CopyFrom(lead_record.state_time)
     if not rollout.matches_record(record):
-        share.reason = f"{run.domain} has not reported on this revision yet"
+        share.reason = f"{domain_rollout.domain} has not reported on this revision yet"
         return share
     share.waves.extend(record.waves)
     share.used = record.used
@@ -160,14 +164,14 @@ def _build_share_status(state_view: StateView, rollout: Rollout, record: Rollout
 
 
 def _build_base_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:
-    """Returns a status with only the fields that do not depend on run records."""
-    run, history, job = rollout.run, rollout.history, rollout.job
+    """Returns a status with only the fields that do not depend on rollout records."""
+    domain_rollout, history, job = rollout.domain_rollout, rollout.history, rollout.job
     status, latest = (
-        rollout_pb2.Rollout(name=run.name, id=run.id, domain=run.owner),
+        rollout_pb2.Rollout(name=domain_rollout.name, id=domain_rollout.id, domain=domain_rollout.owner),
         history and ((history.site and history.offered) or history.latest),
     )
-    status.exceptions.extend(list_exceptions(state_view, run))
-    for stop, _ in islice(iter_local_stops(state_view, run), MAX_LISTED):
+    status.exceptions.extend(list_exceptions(state_view, domain_rollout))
+    for stop, _ in islice(iter_local_stops(state_view, domain_rollout), MAX_LISTED):
         status.local_stops.add(
             domain=stop.domain, abort=stop.abort, principal=stop.principal, reason=stop.reason, time=stop.time
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controller.features.rollouts.groups import find_group_blocking_run
+from controller.features.rollouts.groups import find_group_blocking_rollout
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -41,7 +41,7 @@ def start_policy_steps(
     unconfirmed: bool,
 ) -> Sequence[StepStart]:
     """Adds up to `STEPS_PER_COMMIT` node updates to the proposed commit, and returns the rest for the next commit."""
-    domain, principal = rollout.run.domain, f"controller:{controller}"
+    domain, principal = rollout.domain_rollout.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
     has_groups = find_group_rule(proposal, domain) is not None
     for start in starts[:STEPS_PER_COMMIT]:
@@ -50,14 +50,14 @@ def start_policy_steps(
         if has_groups and _awaits_group(proposal, groups, rollout, start):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
-        last_step = find_step(node.record, rollout.run.name)
+        last_step = find_step(node.record, rollout.domain_rollout.name)
         if start.node_class.is_broken and not (last_step and last_step.state in BROKEN_PHASES):
             continue  # The node has recovered, so it may have to wait for its wave.
         if start.needs_slot:
-            _pin_hidden_revisions(node, rollout.run.name, proposal.wall_ms)
+            _pin_hidden_revisions(node, rollout.domain_rollout.name, proposal.wall_ms)
         result = start_step(
             node,
-            rollout.run.name,
+            rollout.domain_rollout.name,
             start.node_class.revision,
             wave=start.wave,
             is_wave_by_id=_is_wave_by_id(rollout, start),
@@ -82,7 +82,7 @@ def start_job_steps(
         controller: This controller's ID, which is recorded as the command's issuer.
         groups: Finds the members of the nodes' redundancy groups.
     """
-    domain, now_ms, principal = rollout.run.domain, proposal.wall_ms, f"controller:{controller}"
+    domain, now_ms, principal = rollout.domain_rollout.domain, proposal.wall_ms, f"controller:{controller}"
     command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
     assignments, nodes = Assignments(proposal, domain), []
     has_groups = find_group_rule(proposal, domain) is not None
@@ -128,15 +128,15 @@ def start_job_steps(
 
 def _awaits_group(proposal: Proposal, groups: GroupIndex, rollout: Rollout, start: StepStart) -> bool:
     """Returns whether a node must wait for its redundancy group, counting the changes in the proposed commit."""
-    run, node = rollout.run, start.node
+    domain_rollout, node = rollout.domain_rollout, start.node
     if not start.node_class.needs_update:
         return False
-    if find_group(proposal, find_group_rule(proposal, run.domain), run.domain, node) is None:
+    if find_group(proposal, find_group_rule(proposal, domain_rollout.domain), domain_rollout.domain, node) is None:
         return False
     # The rollback of a node that holds a slot is recorded even while the node is offline.
     needs_connection = start.needs_slot or rollout.job is not None
-    return (needs_connection and not is_observed(proposal, run.domain, node)) or find_group_blocking_run(
-        proposal, groups, run, node, proposal.wall_ms
+    return (needs_connection and not is_observed(proposal, domain_rollout.domain, node)) or find_group_blocking_rollout(
+        proposal, groups, domain_rollout, node, proposal.wall_ms
     ) is not None
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.groups import find_group_blocking_run
+from controller.features.rollouts.groups import find_group_blocking_rollout
 from controller.features.rollouts.nodes import RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.desired_state import DesiredStates
@@ -58,12 +58,14 @@ def merge_waits(waits: Iterable[WaveWait], wave_count: int) -> list[WaveWait]:
 
 def _explain_node(state_view: StateView, rollout: Rollout, groups: GroupIndex, node: str, now_ms: int) -> WaveWait:
     """Returns a wait with the fields that describe one waiting node."""
-    domain = rollout.run.domain
+    domain = rollout.domain_rollout.domain
     step = find_step_in_progress(read_assignment(state_view, domain, f"nodes/{node}"))
-    if step is not None and step.source != rollout.run.name:
+    if step is not None and step.source != rollout.domain_rollout.name:
         return WaveWait(example=f"{node} until {step.source} has updated it")
     reasons, until_ms = DesiredStates(state_view).check_change(domain, node, now_ms)
-    if not reasons and (status := find_group_blocking_run(state_view, groups, rollout.run, node, now_ms)):
+    if not reasons and (
+        status := find_group_blocking_rollout(state_view, groups, rollout.domain_rollout, node, now_ms)
+    ):
         example = f"{node}, because {status.describe(state_view, domain)}"
         if any(why.is_change for why in status.unavailable.values()):
             return WaveWait(example=example)

@@ -21,8 +21,8 @@ from controller.fleet.assignment.states import (
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_records
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import StepLimits, get_step_limits
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
@@ -108,8 +108,8 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     if not (is_success and target.has_passed_waves):
         return is_success or step.state in UNSUCCESSFUL_PHASES
     lead = history.site or history.owner
-    run = DomainRun(lead, history.owner, history.subject).key_in(lead).read(assignments.state_view)
-    return run is None or run.target != target.id or not run.has_completed
+    domain_rollout = DomainRollout(lead, history.owner, history.subject).key_in(lead).read(assignments.state_view)
+    return domain_rollout is None or domain_rollout.target != target.id or not domain_rollout.has_completed
 
 
 class _StepTracker:

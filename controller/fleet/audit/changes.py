@@ -47,7 +47,7 @@ _AUDITED_FIELDS: Final = {
     "RolloutDecisionLog": "approval stops resumes retries",
     "RolloutApproval": "approver strategy",
     "RolloutStop": "abort reason domain revision",
-    "RolloutRun": "state released_waves",
+    "DomainRolloutRecord": "state released_waves",
     "JoinTokenRecord": "spec revoked use_count",
 }
 

@@ -52,7 +52,7 @@ UNAUDITED_ASPECTS: Final = frozenset(
         aspects.LIMIT_ACK,
         aspects.POLICY_HISTORY,
         aspects.POLICY_REVISION,
-        aspects.ROLLOUT_RUN,
+        aspects.DOMAIN_ROLLOUT,
         aspects.SECRETS_ADDED,
         aspects.DELIVERY,
         aspects.LINK_STATE,

@@ -22,7 +22,7 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, optional_ms, timestamp
 from federation.events.aspects import ROLLOUT_DECISION_LOG
 from federation.events.identifiers import Aspect, Key
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.internal.v1.revisions_pb2 import RolloutApproval, RolloutDecisionLog, RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -32,7 +32,7 @@ MAX_REASON_LENGTH: Final = 2000
 #: The number of active local stops, and of lifted ones, that a domain retains for one policy or job.
 MAX_LOCAL_STOPS: Final = 50
 
-#: The maximum length of `RolloutRun.applied_revisions`.
+#: The maximum length of `DomainRolloutRecord.applied_revisions`.
 MAX_APPLIED_REVISIONS: Final = 5
 
 #: Distinguishes the UID of a job from the ID of a policy revision.
@@ -222,12 +222,12 @@ def draft_local_stop(
     reason: str,
     principal: str,
     now_ms: int,
-    run_record: RolloutRun,
+    rollout_record: DomainRolloutRecord,
 ) -> DecisionLogDraft | None:
     """Drafts a pause or an abort for the subtree of `domain`, which must be a descendant of the rollout's owner.
 
     The revision need not have been replicated yet. The stop replaces the principal's earlier stop of the same kind and
-    revision. `run_record` is the domain's record of the rollout, and determines the rollback target of an abort.
+    revision. `rollout_record` is the domain's record of the rollout, and determines the rollback target of an abort.
     See `draft_stop` for the other arguments.
 
     Returns:
@@ -237,11 +237,13 @@ def draft_local_stop(
     decisions = _merge_decisions(state_view, key)
     retries = read_local_decisions(state_view, rollout, domain).retries
     # During a rollback, the record's remaining work is not evidence against the rollback target.
-    is_unfinished = run_record.revision == rollout.revision and (
-        run_record.has_changes or run_record.used or run_record.failures
+    is_unfinished = rollout_record.revision == rollout.revision and (
+        rollout_record.has_changes or rollout_record.used or rollout_record.failures
     )
     applied_revisions = [
-        revision for revision in run_record.applied_revisions if not (is_unfinished and revision == rollout.revision)
+        revision
+        for revision in rollout_record.applied_revisions
+        if not (is_unfinished and revision == rollout.revision)
     ]
     stop = RolloutStop(
         id=_derive_stop_id(domain, f"{rollout.revision}\0{retries}\0{cause}", abort),

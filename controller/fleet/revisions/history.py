@@ -595,7 +595,7 @@ def _add_local_stops(
 def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop) -> int:
     """Returns the position of a stop's previous revision, at or after `start`, or `len(revisions)` if there is none."""
     for position, revision in enumerate(revisions[start:], start):
-        # A revision without a strategy reaches every node, and is not tracked in run records.
+        # A revision without a strategy reaches every node, and is not tracked in rollout records.
         was_applied = revision.id in stop.applied_revisions or not revision.is_staged
         # An abort must not spread to a revision that passed its waves, and was only paused for the remaining nodes.
         is_kept = stop.abort and revision.has_passed_waves

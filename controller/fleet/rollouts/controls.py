@@ -9,11 +9,11 @@ from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import DecisionLogDraft, RolloutId, Writer
 from controller.fleet.revisions.edits import draft_revision, draft_spec, extract_snapshot
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.gates import describe_changed_release
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.v1 import rollout_pb2
 
 
@@ -118,8 +118,8 @@ def stop_locally(
         abort: Whether to abort instead of pausing.
     """
     resumes = decisions.read_local_decisions(state_view, rollout, domain).resumes
-    run = DomainRun(domain, rollout.owner, f"policies/{rollout.name}")
-    record = None if rollout.is_job else run.key_in(domain).read(state_view)
+    domain_rollout = DomainRollout(domain, rollout.owner, f"policies/{rollout.name}")
+    record = None if rollout.is_job else domain_rollout.key_in(domain).read(state_view)
     if draft := decisions.draft_local_stop(
         state_view,
         rollout,
@@ -129,7 +129,7 @@ def stop_locally(
         reason=reason,
         principal=principal,
         now_ms=now_ms,
-        run_record=record or RolloutRun(),
+        rollout_record=record or DomainRolloutRecord(),
     ):
         write(*draft[0], draft[1])
 

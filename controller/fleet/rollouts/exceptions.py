@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints, get_inherited_freezes
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.decisions import MAX_REASON_LENGTH
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
+from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS, DomainRollout
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
 from federation.events.aspects import EXISTENCE, ROLLOUT_EXCEPTION
 from federation.events.codec import Write
@@ -51,12 +51,12 @@ def exception_key(domain: str, name: str) -> Key[RolloutException]:
     return Key(domain, f"{EXCEPTIONS}/{'.'.join(name.split('/')[1:])}", ROLLOUT_EXCEPTION)
 
 
-def parse_exception_subject(domain: str, subject: str) -> DomainRun | None:
-    """Returns the run that an exception in `domain` applies to, or None for any other subject."""
+def parse_exception_subject(domain: str, subject: str) -> DomainRollout | None:
+    """Returns the domain rollout that an exception in `domain` applies to, or None for any other subject."""
     collection, _, name = subject.partition("/")
     match name.split("."):
-        case [owner, kind, source_id] if collection == EXCEPTIONS and kind in RUN_COLLECTIONS:
-            return DomainRun(domain, owner, f"{kind}/{source_id}")
+        case [owner, kind, source_id] if collection == EXCEPTIONS and kind in RECORD_COLLECTIONS:
+            return DomainRollout(domain, owner, f"{kind}/{source_id}")
     return None
 
 
@@ -108,19 +108,21 @@ def get_exception_end_times(state_view: StateView, domain: str) -> dict[str, int
     end_times_ms: dict[str, int] = {}
     for ancestor in path_to(state_view, domain):
         for subject in committed_state(state_view).iter_subjects(ancestor, EXCEPTIONS):
-            run = parse_exception_subject(ancestor, subject)
-            if run and (exception := ROLLOUT_EXCEPTION.read(state_view, ancestor, subject)):
-                end_times_ms[run.name] = max(end_times_ms.get(run.name, 0), exception.expire_time.ToMilliseconds())
+            domain_rollout = parse_exception_subject(ancestor, subject)
+            if domain_rollout and (exception := ROLLOUT_EXCEPTION.read(state_view, ancestor, subject)):
+                end_times_ms[domain_rollout.name] = max(
+                    end_times_ms.get(domain_rollout.name, 0), exception.expire_time.ToMilliseconds()
+                )
     return end_times_ms
 
 
-def list_exceptions(state_view: StateView, run: DomainRun) -> list[RolloutException]:
-    """Returns up to `MAX_LISTED` exceptions in the subtree of a run's domain, including expired ones.
+def list_exceptions(state_view: StateView, domain_rollout: DomainRollout) -> list[RolloutException]:
+    """Returns up to `MAX_LISTED` exceptions in the subtree of a domain rollout's domain, including expired ones.
 
     The exception that expires last comes first.
     """
-    tree, subject = get_authority_table(state_view), exception_key(run.domain, run.name).subject
-    domains = {run.domain, *committed_state(state_view).domains_of_subject.get(subject, ())}
+    tree, subject = get_authority_table(state_view), exception_key(domain_rollout.domain, domain_rollout.name).subject
+    domains = {domain_rollout.domain, *committed_state(state_view).domains_of_subject.get(subject, ())}
     exceptions = [
         RolloutException(
             reason=write.body().reason[:MAX_REASON_LENGTH],
@@ -131,7 +133,8 @@ def list_exceptions(state_view: StateView, run: DomainRun) -> list[RolloutExcept
             principal=write.principal,
         )
         for domain in sorted(domains)
-        if tree.is_within(domain, run.domain) and (write := _find_exception(state_view, domain, run.name))
+        if tree.is_within(domain, domain_rollout.domain)
+        and (write := _find_exception(state_view, domain, domain_rollout.name))
     ]
     exceptions.sort(key=lambda exception: -exception.expire_time.ToMilliseconds())
     return exceptions[:MAX_LISTED]

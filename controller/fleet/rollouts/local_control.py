@@ -9,8 +9,8 @@ from controller.fleet.revisions.decisions import DecisionLog, DecisionLogDraft, 
 from controller.fleet.revisions.history import PolicyHistory, Revision, parse_generation, read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.rollouts.controls import stop_locally
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import Job, read_job
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from federation.errors import WrongState
 from souverix.internal.v1.revisions_pb2 import RolloutStop
@@ -29,18 +29,18 @@ LOCAL_ACTIONS = (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT, ROLLOUT_ACTION_RESU
 def draft_local_action(
     state_view: StateView,
     write: Writer,
-    run: DomainRun,
+    domain_rollout: DomainRollout,
     source: PolicyHistory | Job,
     request: ControlRolloutRequest,
     principal: str,
     now_ms: int,
 ) -> str:
-    """Drafts one of the `LOCAL_ACTIONS` for the subtree of a run's domain. The caller authorizes the action.
+    """Drafts one of the `LOCAL_ACTIONS` for the subtree of a domain rollout's domain. The caller authorizes the action.
 
     Args:
         state_view: The state to read.
         write: Drafts one event.
-        run: The run of a domain below the owner.
+        domain_rollout: The domain rollout of a domain below the owner.
         source: The policy or job, as that domain sees it.
         request: Provides the action, the reason and the expected revision.
         principal: The requesting user.
@@ -52,71 +52,75 @@ def draft_local_action(
     Raises:
         WrongState: If the action is not allowed or would have no effect.
     """
-    subject = source if isinstance(source, Job) else _select_revision(run, source, request)
+    subject = source if isinstance(source, Job) else _select_revision(domain_rollout, source, request)
     if request.action in (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT):
         stop_locally(
             state_view,
             write,
             subject.rollout,
-            run.domain,
+            domain_rollout.domain,
             principal=principal,
             reason=request.reason,
             now_ms=now_ms,
             abort=request.action == ROLLOUT_ACTION_ABORT,
         )
     else:
-        stops = decisions.read_local_decisions(state_view, subject.rollout, run.domain).stops
-        own_stops = [stop for stop in stops if stop.domain == run.domain]
+        stops = decisions.read_local_decisions(state_view, subject.rollout, domain_rollout.domain).stops
+        own_stops = [stop for stop in stops if stop.domain == domain_rollout.domain]
         is_retry = request.action == ROLLOUT_ACTION_RETRY
         if is_retry or not own_stops:
-            _require_no_upstream_stop(run, subject.decisions)
+            _require_no_upstream_stop(domain_rollout, subject.decisions)
         if not (is_retry or own_stops):
-            raise _wrong_state_error(run, f"it has no stop of {run.domain} to lift")
+            raise _wrong_state_error(domain_rollout, f"it has no stop of {domain_rollout.domain} to lift")
         # After a rollback, nodes attempt the revision again, so the same failures must stop it again.
-        lifts_abort = not run.is_job and any(stop.abort for stop in own_stops)
+        lifts_abort = not domain_rollout.is_job and any(stop.abort for stop in own_stops)
         key, record = decisions.draft_local_resume(
-            state_view, subject.rollout, run.domain, retry=is_retry or lifts_abort
+            state_view, subject.rollout, domain_rollout.domain, retry=is_retry or lifts_abort
         )
         write(*key, record)
     return "" if isinstance(subject, Job) else subject.id
 
 
-def draft_end_of_holds(state_view: StateView, run: DomainRun) -> DecisionLogDraft | None:
+def draft_end_of_holds(state_view: StateView, domain_rollout: DomainRollout) -> DecisionLogDraft | None:
     """Drafts a record of the revisions that have ended the holds of a domain's local stops, or returns None.
 
     For example, a zone aborts 2.0, the owner undoes it, and later releases 2.0 again. Without this record, the abort
     would hold the second release as soon as the undo is pruned from the history.
     """
-    rollout, generations_by_stop = RolloutId(run.owner, run.id, ""), {}
-    for stop in decisions.read_local_decisions(state_view, rollout, run.domain).stops:
-        if stop.domain != run.domain or stop.replaced_generation or not is_manual(stop):
+    rollout, generations_by_stop = RolloutId(domain_rollout.owner, domain_rollout.id, ""), {}
+    for stop in decisions.read_local_decisions(state_view, rollout, domain_rollout.domain).stops:
+        if stop.domain != domain_rollout.domain or stop.replaced_generation or not is_manual(stop):
             continue
         if generations := [
             revision.generation
-            for revision in read_policy_history(state_view, run.owner, run.id, run.domain).revisions
+            for revision in read_policy_history(
+                state_view, domain_rollout.owner, domain_rollout.id, domain_rollout.domain
+            ).revisions
             if revision.generation > parse_generation(stop.revision)
             and not (revision.is_loser or stop in revision.decisions.stops)
         ]:
             generations_by_stop[stop.id] = min(generations)
     if not generations_by_stop:
         return None
-    return decisions.draft_replaced_stops(state_view, rollout, run.domain, generations_by_stop)
+    return decisions.draft_replaced_stops(state_view, rollout, domain_rollout.domain, generations_by_stop)
 
 
-def iter_local_stops(state_view: StateView, run: DomainRun) -> Iterator[tuple[RolloutStop, Revision | Job]]:
-    """Yields the effective local stops in a run's subtree, each with the revision or job that it stops."""
+def iter_local_stops(
+    state_view: StateView, domain_rollout: DomainRollout
+) -> Iterator[tuple[RolloutStop, Revision | Job]]:
+    """Yields the effective local stops in a domain rollout's subtree, each with the revision or job that it stops."""
     tree = get_authority_table(state_view)
-    kind = decisions.JOB_UID_PREFIX if run.is_job else ""
-    subject = RolloutId(run.owner, run.id, kind).local_subject
+    kind = decisions.JOB_UID_PREFIX if domain_rollout.is_job else ""
+    subject = RolloutId(domain_rollout.owner, domain_rollout.id, kind).local_subject
     writers = committed_state(state_view).domains_of_subject.get(subject, ())
-    for domain in sorted({run.domain, *writers} - {run.owner}):
-        if not tree.is_within(domain, run.domain):
+    for domain in sorted({domain_rollout.domain, *writers} - {domain_rollout.owner}):
+        if not tree.is_within(domain, domain_rollout.domain):
             continue
         sources: tuple[Revision | Job | None, ...]
-        if run.is_job:
-            sources = (read_job(state_view, run.name, domain),)
+        if domain_rollout.is_job:
+            sources = (read_job(state_view, domain_rollout.name, domain),)
         else:
-            history = read_policy_history(state_view, run.owner, run.id, domain)
+            history = read_policy_history(state_view, domain_rollout.owner, domain_rollout.id, domain)
             sources = (history.current, history.offered, history.target)
         yield from {
             stop.id: (stop, source)
@@ -127,23 +131,23 @@ def iter_local_stops(state_view: StateView, run: DomainRun) -> Iterator[tuple[Ro
         }.values()
 
 
-def _select_revision(run: DomainRun, history: PolicyHistory, request: ControlRolloutRequest) -> Revision:
+def _select_revision(domain_rollout: DomainRollout, history: PolicyHistory, request: ControlRolloutRequest) -> Revision:
     """Returns the revision that the subtree is rolling out. Raises `WrongState` if the action cannot apply to it."""
     revision = history.offered or history.current
     if revision is None:
-        raise _wrong_state_error(run, "it has no approved revision yet")
+        raise _wrong_state_error(domain_rollout, "it has no approved revision yet")
     if request.revision not in ("", revision.id):
-        raise _wrong_state_error(run, f"it is at revision {revision.id}")
+        raise _wrong_state_error(domain_rollout, f"it is at revision {revision.id}")
     if not revision.is_staged:
         raise _wrong_state_error(
-            run,
+            domain_rollout,
             f"revision {revision.id} has no strategy, so it applies to all nodes at once; to hold back "
-            f"changes, declare a freeze with `souverixctl set domain {run.domain} --freeze`",
+            f"changes, declare a freeze with `souverixctl set domain {domain_rollout.domain} --freeze`",
         )
     if request.action == ROLLOUT_ACTION_ABORT and revision.spec.enforced:
         raise _wrong_state_error(
-            run,
-            f"the policy is enforced, so only an administrator of {run.owner} can roll it back; you "
+            domain_rollout,
+            f"the policy is enforced, so only an administrator of {domain_rollout.owner} can roll it back; you "
             "can pause it instead",
         )
     # After an abort, the nodes that are still moving are on their way to the rollback target.
@@ -152,17 +156,19 @@ def _select_revision(run: DomainRun, history: PolicyHistory, request: ControlRol
     return target if is_pause and target and target.is_staged else revision
 
 
-def _require_no_upstream_stop(run: DomainRun, rollout_decisions: DecisionLog) -> None:
-    """Raises `WrongState` if a stop is active that the run's domain cannot lift. The error reveals no other subtree."""
+def _require_no_upstream_stop(domain_rollout: DomainRollout, rollout_decisions: DecisionLog) -> None:
+    """Raises `WrongState` if a stop is active that the domain rollout's domain cannot lift. The error reveals no other
+    subtree.
+    """
     for stop in rollout_decisions.stops:
-        if not (stop.is_local and stop.domain == run.domain):
-            domain = stop.domain if stop.is_local else run.owner
+        if not (stop.is_local and stop.domain == domain_rollout.domain):
+            domain = stop.domain if stop.is_local else domain_rollout.owner
             raise _wrong_state_error(
-                run,
+                domain_rollout,
                 f"it is {'aborted' if stop.abort else 'paused'} in all of {domain}, and only an "
                 f"administrator of {domain} can lift that",
             )
 
 
-def _wrong_state_error(run: DomainRun, problem: str) -> WrongState:
-    return WrongState(f"{run.name} in {run.domain}: {problem}", subject=run.name)
+def _wrong_state_error(domain_rollout: DomainRollout, problem: str) -> WrongState:
+    return WrongState(f"{domain_rollout.name} in {domain_rollout.domain}: {problem}", subject=domain_rollout.name)

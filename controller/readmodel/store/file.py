@@ -28,7 +28,7 @@ from zlib import crc32
 
 from controller.eventlog.disk import has_schema, is_unwritable_error
 from controller.fleet.node_flags import compute_flags
-from controller.fleet.rollouts.runs import parse_run_subject
+from controller.fleet.rollouts.domain_rollouts import parse_record_subject
 from controller.fleet.twin.history import Transitions, trim_transitions
 from controller.readmodel.store import checksums, column_parts
 from controller.readmodel.store.checksums import name_seed, read_meta, subject_seed
@@ -215,9 +215,9 @@ class _EncodedSubject(NamedTuple):
 
 def is_evictable(domain: str, subject: str) -> bool:
     """Returns whether a subject may be evicted from memory, provided that it has no concurrent values."""
-    if run := parse_run_subject(domain, subject):
+    if domain_rollout := parse_record_subject(domain, subject):
         # A job leaves a record in every domain. Scans read the owner's record to skip a finished job.
-        return run.is_job and not run.is_owner
+        return domain_rollout.is_job and not domain_rollout.is_owner
     return subject.partition("/")[0] in EVICTABLE_KINDS
 
 

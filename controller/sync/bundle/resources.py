@@ -10,8 +10,8 @@ from controller.fleet.audit.entries import UNAUDITED_ASPECTS
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS, get_policy_for_key
 from controller.fleet.revisions.sites import find_site
+from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS
 from controller.fleet.rollouts.jobs import job_for_key
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS
 from federation.events.aspects import EXISTENCE
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Key, Lane
@@ -89,13 +89,13 @@ def find_relinked(before: FederationState, after: FederationState, domain: str) 
     return {
         Resource(owner, subject)
         for owner in owners
-        for collection in RUN_COLLECTIONS
+        for collection in RECORD_COLLECTIONS
         for subject in after.iter_subjects(owner, collection)
     }
 
 
 class ExportedResources:
-    """Collects the resources of the `KINDS` that the runs of an export change."""
+    """Collects the resources of the `KINDS` that the rollout records of an export change."""
 
     def __init__(self) -> None:
         self._names: defaultdict[str, set[str]] = defaultdict(set)

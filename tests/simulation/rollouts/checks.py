@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 from controller.features.rollouts.counts import FAILED, NODE_STATES, count_nodes
 from controller.features.rollouts.engine import RolloutDecision
 from controller.features.rollouts.nodes import StepStart
-from controller.features.rollouts.rollout import Rollout, read_run_record
+from controller.features.rollouts.rollout import Rollout, read_rollout_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, find_step
 from controller.fleet.assignment.states import BROKEN_PHASES
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.revisions.history import Revision, read_policy_history
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import committed_state, exists, get_authority_table
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
@@ -24,7 +24,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.formatting import enum_field_name
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from tests.simulation.rollouts.model import (
     CANARY,
     ROOT,
@@ -54,8 +54,8 @@ class Checks:
 
     def __init__(self, rollouts: Rollouts) -> None:
         self._rollouts, self._world = rollouts, rollouts.fleet.world
-        #: The holders of each run's slots.
-        self._holders = defaultdict[DomainRun, set[str]](set)
+        #: The holders of each domain rollout's slots.
+        self._holders = defaultdict[DomainRollout, set[str]](set)
         #: The job of each command.
         self.jobs: dict[str, str] = {}
         #: When each job was first found to select no node. It then passes its waves without a canary.
@@ -67,7 +67,7 @@ class Checks:
 
     def has_replaced_holder(self, name: str) -> bool:
         """Returns whether any domain's slots for a policy or job have had more than one holder."""
-        return any(run.name == name and len(each) > 1 for run, each in self._holders.items())
+        return any(domain_rollout.name == name and len(each) > 1 for domain_rollout, each in self._holders.items())
 
     def has_run(self, node: Node, job: str) -> bool:
         """Returns whether a node has run a job's command successfully."""
@@ -84,37 +84,46 @@ class Checks:
     @contextmanager
     def deciding(self, proposal: Proposal, decision: RolloutDecision) -> Iterator[None]:
         """Checks the record and the steps that the engine drafts in the block."""
-        run, rollouts = decision.rollout.run, self._rollouts
-        record = read_run_record(proposal, run, run.domain)
-        before = [(e, Assignments(proposal, run.domain).read_node(f"nodes/{e.node}")) for e in decision.starts]
+        domain_rollout, rollouts = decision.rollout.domain_rollout, self._rollouts
+        record = read_rollout_record(proposal, domain_rollout, domain_rollout.domain)
+        before = [
+            (e, Assignments(proposal, domain_rollout.domain).read_node(f"nodes/{e.node}")) for e in decision.starts
+        ]
         yield
-        self._check_record(proposal.state, decision.rollout, record, read_run_record(proposal, run, run.domain))
+        self._check_record(
+            proposal.state,
+            decision.rollout,
+            record,
+            read_rollout_record(proposal, domain_rollout, domain_rollout.domain),
+        )
         for start, old in before:
             node, new = rollouts.nodes[start.node], old.assignments.read_node(old.subject)
             if new.record == old.record:
                 continue
             self._trace(proposal.state.controller, node, new.record)
             # The engine may also pin hidden revisions of other policies. A step that leaves a policy stores no pin.
-            pinned = {**new.record.pins, run.name: start.node_class.revision}
+            pinned = {**new.record.pins, domain_rollout.name: start.node_class.revision}
             for policy in rollouts.edits:
                 revision = new.assignments.revision(policy.name, pinned.get(policy.name, ""))
                 if revision is not None and new.pinned_revision(policy.name) != old.pinned_revision(policy.name):
                     self._check_step(revision, start, old, new)
             if [e.id for e in new.record.steps] == [e.id for e in old.record.steps]:
                 self._check_pin(node, old, new)
-            if run.is_job:
-                self._check_job_step(run, start, new)
+            if domain_rollout.is_job:
+                self._check_job_step(domain_rollout, start, new)
                 command_id = new.record.steps[-1].command_id
-                self.jobs[command_id] = run.name
+                self.jobs[command_id] = domain_rollout.name
                 known = _list_node_commands(proposal.state, node) | self._moved_commands[node]
                 self._known_commands.setdefault((command_id, node), known)
 
-    def _check_record(self, state: FederationState, rollout: Rollout, before: RolloutRun, record: RolloutRun) -> None:
+    def _check_record(
+        self, state: FederationState, rollout: Rollout, before: DomainRolloutRecord, record: DomainRolloutRecord
+    ) -> None:
         """I24: no more nodes count as updated than have soaked. I20: only a user can accept a failed canary."""
-        run, nodes = rollout.run, self._rollouts.nodes
+        domain_rollout, nodes = rollout.domain_rollout, self._rollouts.nodes
         if record == before:
             return
-        self._holders[run].add(record.holder)
+        self._holders[domain_rollout].add(record.holder)
         if self._world.verbose:
             counts = {each: count for each in NODE_STATES if (count := count_nodes(record.waves, each))}
             progress = (
@@ -122,20 +131,20 @@ class Checks:
                 if record.state
                 else ""
             )
-            self._world.trace(f"{record.holder} counts {run.name} {record.target} {counts} {progress}")
+            self._world.trace(f"{record.holder} counts {domain_rollout.name} {record.target} {counts} {progress}")
         was_released = before.target == record.target and before.released_waves > 1
         if record.released_waves > 1 and not (was_released or rollout.is_stable or rollout.skips_waves):
             require(
                 not count_nodes(record.waves[:1], *FAILED) or not rollout.epoch.endswith("/0"),
                 "I20",
-                f"{run.name} opens a wave although a canary has failed",
+                f"{domain_rollout.name} opens a wave although a canary has failed",
             )
-        if run.is_job:
+        if domain_rollout.is_job:
             if record.changes_nothing:
-                self._found_empty_ms.setdefault(run.name, self._world.now_ms)
-            soaked = {name for name, node in nodes.items() if self.has_run(node, run.name)}
+                self._found_empty_ms.setdefault(domain_rollout.name, self._world.now_ms)
+            soaked = {name for name, node in nodes.items() if self.has_run(node, domain_rollout.name)}
         else:
-            edits = self._rollouts.edits[Policy(run.owner, run.id)]
+            edits = self._rollouts.edits[Policy(domain_rollout.owner, domain_rollout.id)]
             if record.target not in edits:
                 return
             steps = edits[record.target].steps
@@ -144,7 +153,7 @@ class Checks:
         require(
             count_nodes(record.waves, "succeeded") <= sum(1 + nodes[name].moves for name in soaked),
             "I24",
-            f"{run} counts more updated nodes than {soaked}",
+            f"{domain_rollout} counts more updated nodes than {soaked}",
         )
 
     def _check_pin(self, node: Node, old: AssignedNode, new: AssignedNode) -> None:
@@ -162,21 +171,21 @@ class Checks:
                     f"{node.name} is assigned {name} {wanted} without a slot",
                 )
 
-    def _check_job_step(self, run: DomainRun, start: StepStart, new: AssignedNode) -> None:
+    def _check_job_step(self, domain_rollout: DomainRollout, start: StepStart, new: AssignedNode) -> None:
         """I20: only a canary runs a job before one has run it successfully, unless the node moved into an empty job."""
-        empty_ms = self._found_empty_ms.get(run.name)
+        empty_ms = self._found_empty_ms.get(domain_rollout.name)
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
             return
-        lead_domain = _find_lead(run.owner, new)
-        lead, nodes = read_run_record(new.state_view, run, lead_domain), self._rollouts.nodes.values()
-        if not (start.node_class.is_broken or self._is_canary(run.name, lead, start, new)):
+        lead_domain = _find_lead(domain_rollout.owner, new)
+        lead, nodes = read_rollout_record(new.state_view, domain_rollout, lead_domain), self._rollouts.nodes.values()
+        if not (start.node_class.is_broken or self._is_canary(domain_rollout.name, lead, start, new)):
             require(
-                any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
+                any(self.has_run(each, domain_rollout.name) for each in nodes) or lead.changes_nothing,
                 "I20",
-                f"{start.node} gets {run.name}, but no canary has run it",
+                f"{start.node} gets {domain_rollout.name}, but no canary has run it",
             )
 
-    def _is_canary(self, name: str, lead: RolloutRun, start: StepStart, node: AssignedNode) -> bool:
+    def _is_canary(self, name: str, lead: DomainRolloutRecord, start: StepStart, node: AssignedNode) -> bool:
         rollouts = self._rollouts
         # A failed member joins the first wave if its partner is in it.
         if start.wave == 0 and rollouts.groups.is_failed_member(
@@ -214,9 +223,12 @@ class Checks:
         if last.state in BROKEN_PHASES or (revision.skips_waves and not is_in_site):
             return
         # The same commit can replace the lead's record that admitted this step with one for a newer revision.
-        run = DomainRun(policy.owner, policy.owner, policy.subject)
-        leads = (read_run_record(view, run, lead_domain) for view in (new.state_view, committed_state(new.state_view)))
-        lead = next((lead for lead in leads if lead.target == revision.id), RolloutRun())
+        domain_rollout = DomainRollout(policy.owner, policy.owner, policy.subject)
+        leads = (
+            read_rollout_record(view, domain_rollout, lead_domain)
+            for view in (new.state_view, committed_state(new.state_view))
+        )
+        lead = next((lead for lead in leads if lead.target == revision.id), DomainRolloutRecord())
         if self._is_canary(name, lead, start, new):
             return
         is_update = step.id != last.id

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout
-from controller.features.rollouts.status import parse_run_name
+from controller.features.rollouts.status import parse_domain_rollout_name
 from controller.features.rollouts.verdict import advise
 from souverix.formatting import enum_field_name
 from souverix.v1 import advice_pb2, rollout_pb2
@@ -25,7 +25,7 @@ class Counted:
 
     def __init__(self, rollouts: Rollouts, status: rollout_pb2.Rollout, twins: Sequence[Twin]) -> None:
         self._rollouts, self._status, self._twins = rollouts, status, twins
-        self._run, self._policy = parse_run_name(status.name), Policy(status.domain, status.id)
+        self._run, self._policy = parse_domain_rollout_name(status.name), Policy(status.domain, status.id)
         self._target = rollouts.edits.get(self._policy, {}).get(status.target_revision)
         self._states, self._waves = dict[Node, str](), dict[Node, int]()
         root = rollouts.replica()

@@ -22,7 +22,7 @@ from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
@@ -79,14 +79,14 @@ class Leader:
         self._listeners.enter_context(self._live.listen(lambda *rows: self.queue(self._engine.on_rows_changed(*rows))))
         self._desired, self._assignments = DesiredStates(self._state), dict[str, Assignments]()
         #: An ordered set, which keeps the simulation deterministic.
-        self._queue: dict[DomainRun | Node, None] = {}
-        self._deadlines_ms: dict[DomainRun | Node, int] = {}
+        self._queue: dict[DomainRollout | Node, None] = {}
+        self._deadlines_ms: dict[DomainRollout | Node, int] = {}
         self._latest_ms = 0
         #: By node name, the nodes whose permit waits for that node.
         self._permit_waiters: dict[str, dict[Node, None]] = {}
         self._unreachable: set[str] = set()
         self._pending_writes, self._is_scheduled = 0, False
-        self.queue([*self._engine.runs(), *rollouts.nodes.values()])
+        self.queue([*self._engine.domain_rollouts(), *rollouts.nodes.values()])
         self.tick()
 
     @property
@@ -95,8 +95,8 @@ class Leader:
         is_due = any(ms < self._now_ms() + HORIZON_MS for ms in self._deadlines_ms.values())
         return not (self._queue or self._pending_writes or is_due)
 
-    def queue(self, keys: Iterable[DomainRun | Node]) -> None:
-        """Schedules runs and nodes for reconciliation."""
+    def queue(self, keys: Iterable[DomainRollout | Node]) -> None:
+        """Schedules domain rollouts and nodes for reconciliation."""
         self._queue.update(dict.fromkeys(keys))
         if self._queue and not (self._is_scheduled or self._pending_writes):
             self._is_scheduled = True
@@ -106,7 +106,7 @@ class Leader:
     def note(self, applied: AppliedCommit) -> None:
         """Queues the work that a commit causes."""
         self._changes.publish(applied)
-        self.queue([*self._engine.on_commit(applied), *self._engine.pop_stale_runs()])
+        self.queue([*self._engine.on_commit(applied), *self._engine.pop_stale_rollouts()])
         nodes = self._rollouts.nodes
         if (
             applied.authority_changed
@@ -128,7 +128,9 @@ class Leader:
         self._rollouts.waves.note_nodes(nodes if affects_all else names)
 
     def tick(self) -> None:
-        """Queues the work whose deadline has passed, and the runs whose children have connected or disconnected."""
+        """Queues the work whose deadline has passed, and the domain rollouts whose children have connected or
+        disconnected.
+        """
         now_ms = self._now_ms()
         is_set_back, self._latest_ms = now_ms < self._latest_ms, now_ms
         self.queue([key for key, ms in self._deadlines_ms.items() if ms <= now_ms or is_set_back])
@@ -141,9 +143,11 @@ class Leader:
         }
         if unreachable != self._unreachable:
             self._unreachable = unreachable
-            self.queue(run for domain in records for run in self._engine.active_runs_in(domain))
+            self.queue(
+                domain_rollout for domain in records for domain_rollout in self._engine.active_rollouts_in(domain)
+            )
         if self._engine.roles.update(unreachable.__contains__):
-            self.queue([*self._engine.runs(), *self._rollouts.nodes.values()])
+            self.queue([*self._engine.domain_rollouts(), *self._rollouts.nodes.values()])
 
     def snapshot(self) -> Snapshot:
         """Brings the read model up to date, and returns it."""
@@ -159,8 +163,8 @@ class Leader:
             del self._queue[node]
             self._reconcile_node(node, self._serve(node))
         self._refresh_rows(nodes)
-        for run in [key for key in self._queue if isinstance(key, DomainRun)]:
-            self._reconcile_run(run)
+        for domain_rollout in [key for key in self._queue if isinstance(key, DomainRollout)]:
+            self._reconcile_rollout(domain_rollout)
         self._is_scheduled = False
         self.queue(())
 
@@ -172,39 +176,39 @@ class Leader:
         elif own := [each.subject for each in nodes if each.moves or drives(each.domain)]:
             self._live.update_now(own)
 
-    def _set_deadline(self, key: DomainRun | Node, deadline_ms: int | None) -> None:
+    def _set_deadline(self, key: DomainRollout | Node, deadline_ms: int | None) -> None:
         self._deadlines_ms.pop(key, None)
         if deadline_ms is not None:
             self._deadlines_ms[key] = deadline_ms
             self._latest_ms = max(self._latest_ms, self._now_ms())
 
-    def _submit(self, key: DomainRun | Node, write: Callable[[Proposal], Any]) -> None:
+    def _submit(self, key: DomainRollout | Node, write: Callable[[Proposal], Any]) -> None:
         def done(rest: Any, error: Exception | None) -> None:
             self._pending_writes -= 1
             if isinstance(rest, RolloutDecision):
                 self._submit(key, partial(self._write_decision, decision=rest))
-            self.queue([key] if error is None and isinstance(key, DomainRun) else [])
+            self.queue([key] if error is None and isinstance(key, DomainRollout) else [])
 
         self._pending_writes += 1
         self._replica.submit(write, done)
 
     # Runs.
 
-    def _reconcile_run(self, run: DomainRun) -> None:
-        while self._engine.has_work(run) and not self._engine.refresh(_ROWS_AT_ONCE):
+    def _reconcile_rollout(self, domain_rollout: DomainRollout) -> None:
+        while self._engine.has_work(domain_rollout) and not self._engine.refresh(_ROWS_AT_ONCE):
             pass
-        del self._queue[run]
-        self._rollouts.decisions[run.name] += 1
-        unreachable = self._unreachable.intersection(self._state.authority.list_children(run.domain))
+        del self._queue[domain_rollout]
+        self._rollouts.decisions[domain_rollout.name] += 1
+        unreachable = self._unreachable.intersection(self._state.authority.list_children(domain_rollout.domain))
         origin = self._replica.controller.origin(self._state)
-        decision = self._engine.decide(run, origin, self._now_ms(), unreachable)
-        self._set_deadline(run, decision.deadline_ms if decision else None)
+        decision = self._engine.decide(domain_rollout, origin, self._now_ms(), unreachable)
+        self._set_deadline(domain_rollout, decision.deadline_ms if decision else None)
         if decision is not None and decision.has_writes:
             self._rollouts.waves.check(self._state, decision, self._now_ms())
-            self._submit(run, partial(self._write_decision, decision=decision))
+            self._submit(domain_rollout, partial(self._write_decision, decision=decision))
 
     def _write_decision(self, proposal: Proposal, decision: RolloutDecision) -> RolloutDecision | None:
-        domain, names = decision.rollout.run.domain, [start.node for start in decision.starts]
+        domain, names = decision.rollout.domain_rollout.domain, [start.node for start in decision.starts]
         with (
             self._rollouts.checks.deciding(proposal, decision),
             self._rollouts.groups.admitting(proposal, domain, names),

@@ -18,7 +18,7 @@ def forget_granted_slots(original: Function) -> Function:
 
 
 def keep_retired_slots(original: Function) -> Function:
-    return lambda run, parent, children, retired: original(run, parent, children, ())
+    return lambda record, parent, children, retired: original(record, parent, children, ())
 
 
 def forget_stragglers(original: Function) -> Function:
@@ -67,11 +67,11 @@ def leave_steps_behind(original: Function) -> Function:
 
 
 def borrow_despite_filter(original: Function) -> Function:
-    def advance(run: Any, rollout: Any) -> Any:
+    def advance(record: Any, rollout: Any) -> Any:
         unfiltered = deepcopy(rollout.strategy)
         for wave in unfiltered.waves:
             wave.ClearField("node_filter")
-        return original(run, replace(rollout, strategy=unfiltered))
+        return original(record, replace(rollout, strategy=unfiltered))
 
     return advance
 
@@ -80,5 +80,5 @@ def open_all_local_waves(original: Function) -> Function:
     return lambda strategy, waves, waiting_counts: len(waves)
 
 
-def wake_all_runs(original: Function) -> Function:
-    return lambda engine, rows, change: list(engine.runs())
+def wake_all_rollouts(original: Function) -> Function:
+    return lambda engine, rows, change: list(engine.domain_rollouts())

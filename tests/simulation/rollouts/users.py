@@ -15,9 +15,9 @@ from controller.fleet.revisions.decisions import RolloutId, draft_local_resume, 
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.local_control import draft_local_action
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import exists, timestamp
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
@@ -156,10 +156,12 @@ class Users:
         request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action.upper()}")
 
         def write(context: WriteContext) -> None:
-            proposal, run = context.proposal, DomainRun(domain, policy.owner, policy.subject)
+            proposal, domain_rollout = context.proposal, DomainRollout(domain, policy.owner, policy.subject)
             history = read_policy_history(proposal, *policy, domain)
             with suppress(WrongState):
-                revision = draft_local_action(proposal, context.write, run, history, request, AUTHOR, proposal.wall_ms)
+                revision = draft_local_action(
+                    proposal, context.write, domain_rollout, history, request, AUTHOR, proposal.wall_ms
+                )
                 self._world.trace(f"{action} {policy.name} {revision} in {domain}")
 
         self._submit(domain, write)

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from controller.features.rollouts.engine import RolloutDecision
-from controller.features.rollouts.rollout import read_run_record
+from controller.features.rollouts.rollout import read_rollout_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Step, find_step
 from controller.fleet.assignment.states import BROKEN_PHASES, StepPhase
@@ -77,25 +77,27 @@ class Waves:
     def check(self, state: FederationState, decision: RolloutDecision, now_ms: int) -> None:
         """Checks a decision against the state and the time on which it is based."""
         rollout, update = decision.rollout, decision.update
-        run, waves = rollout.run, rollout.strategy.waves
-        borrowed = self._borrowed[run.name, rollout.target]
-        lead = find_lead(run.owner, state.authority.get_path(run.domain) or (), list_known_sites(state))
+        domain_rollout, waves = rollout.domain_rollout, rollout.strategy.waves
+        borrowed = self._borrowed[domain_rollout.name, rollout.target]
+        lead = find_lead(
+            domain_rollout.owner, state.authority.get_path(domain_rollout.domain) or (), list_known_sites(state)
+        )
         if update is not None and not borrowed.issuperset(update.record.canaries):
             require(
-                rollout.skips_waves or lead != run.owner or not (waves and waves[0].node_filter),
+                rollout.skips_waves or lead != domain_rollout.owner or not (waves and waves[0].node_filter),
                 "I37",
-                f"{run.name} borrows {update.record.canaries} although its first wave has a filter",
+                f"{domain_rollout.name} borrows {update.record.canaries} although its first wave has a filter",
             )
             borrowed.update(update.record.canaries)
-        if rollout.target not in self._rollouts.edits.get(Policy(run.owner, run.id), ()):
+        if rollout.target not in self._rollouts.edits.get(Policy(domain_rollout.owner, domain_rollout.id), ()):
             return
         view = _RevisionView(self._rollouts, state, decision, borrowed)
         for start in decision.starts:
             if start.node_class.revision == rollout.target:
                 view.check_start(self._rollouts.nodes[start.node], now_ms)
-        if update is None or run.domain != lead or rollout.is_stable or rollout.skips_waves:
+        if update is None or domain_rollout.domain != lead or rollout.is_stable or rollout.skips_waves:
             return
-        before = read_run_record(state, run, lead)
+        before = read_rollout_record(state, domain_rollout, lead)
         open_count = max(1, before.released_waves if before.target == rollout.target else 0)
         if update.should_promote:
             view.check_passed(len(waves) + 1, self._list_steady_nodes(view, lead), now_ms)
@@ -127,7 +129,7 @@ class _RevisionView:
     ) -> None:
         self._rollouts, self.state, self._borrowed = rollouts, state, borrowed
         self._rollout = rollout = decision.rollout
-        self.policy = Policy(rollout.run.owner, rollout.run.id)
+        self.policy = Policy(rollout.domain_rollout.owner, rollout.domain_rollout.id)
         self._edit = rollouts.edits[self.policy][rollout.target]
         self._waves = [*rollout.strategy.waves, rollout_pb2.RolloutWave()]
         self._assignments: dict[str, Assignments] = {}
@@ -157,7 +159,7 @@ class _RevisionView:
 
     def check_start(self, node: Node, now_ms: int) -> None:
         """Checks that an update overtakes no earlier wave of its domain. I29: it respects freezes and windows."""
-        domain, name = self._rollout.run.domain, self.policy.name
+        domain, name = self._rollout.domain_rollout.domain, self.policy.name
         path, assigned = self.find_path(node), self._read(node, domain)
         if path[-1:] != (domain,) or not self._needs_update(node, assigned):
             return

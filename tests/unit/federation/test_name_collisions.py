@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from controller.features.attention.checks.names import check_collision
+from controller.features.rollouts.next_record import read_tree_view
 from controller.features.rollouts.rollout import read_rollout
-from controller.features.rollouts.run import read_tree_view
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import NodePlacement, find_node_placement
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
@@ -111,7 +111,7 @@ def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
     unseen = []
     for region in (a, b):
         sync(region, root)
-        rollout = read_rollout(region.state, DomainRun("staging", ROOT, "jobs/r"))
+        rollout = read_rollout(region.state, DomainRollout("staging", ROOT, "jobs/r"))
         unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_hidden_by_collision)
     assert unseen == [False, True]
 

@@ -27,8 +27,8 @@ from controller.fleet.revisions.history import (
     read_policy_history,
 )
 from controller.fleet.revisions.holds import is_manual
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.local_control import iter_local_stops
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, is_retired, summarize_names
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.applied import AppliedCommit
@@ -139,10 +139,13 @@ def _check_local_pauses(state_view: StateView, history: PolicyHistory, own_domai
 
     The item belongs to the policy's domain, so that those users cannot snooze it.
     """
-    run, own_path = (DomainRun(history.owner, history.owner, history.subject), path_to(state_view, own_domain))
+    domain_rollout, own_path = (
+        DomainRollout(history.owner, history.owner, history.subject),
+        path_to(state_view, own_domain),
+    )
     stops = [
         stop
-        for stop, revision in iter_local_stops(state_view, run)
+        for stop, revision in iter_local_stops(state_view, domain_rollout)
         if isinstance(revision, Revision) and revision.spec.enforced
         if is_manual(stop) and stop.domain not in own_path
     ]

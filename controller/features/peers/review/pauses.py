@@ -12,9 +12,9 @@ from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_user_stop, stop_locally
+from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.rollouts.runs import DomainRun, runs_in
 from controller.fleet.state_view import StateView
 from controller.sync.bundle.resources import Resource, find_relinked, find_resource
 from federation.state.applied import AppliedCommit
@@ -49,10 +49,10 @@ class ImportPauses:
 
     def add_unfinished(self) -> None:
         """Adds the inherited rollouts that still have nodes to update. They may be waiting for the bundle's content."""
-        for run in runs_in(self._after, self._domain):
-            record = run.key_in(self._domain).read(self._before)
-            if not run.is_owner and record is not None and record.has_changes:
-                self._add_running(run)
+        for domain_rollout in domain_rollouts_in(self._after, self._domain):
+            record = domain_rollout.key_in(self._domain).read(self._before)
+            if not domain_rollout.is_owner and record is not None and record.has_changes:
+                self._add_running(domain_rollout)
 
     def report(self, result: controller_pb2.ImportResult) -> None:
         """Lists the paused rollouts in `result`, and the changes that no pause can hold back."""
@@ -69,9 +69,9 @@ class ImportPauses:
         if draft := draft_user_stop(state_view, rollout, request, user, now_ms):
             write(*draft[0], draft[1])
 
-    def _add_running(self, run: DomainRun) -> None:
-        resource = Resource(run.owner, run.subject)
-        if run.is_job:
+    def _add_running(self, domain_rollout: DomainRollout) -> None:
+        resource = Resource(domain_rollout.owner, domain_rollout.subject)
+        if domain_rollout.is_job:
             self._add_job(resource)
             return
         revision = find_site_revision(self._read_history(self._after, resource)).revision
@@ -93,7 +93,7 @@ class ImportPauses:
         job = read_job(self._after, resource.name, self._domain)
         if job is None or job.has_expired(self._now_ms) or job.decisions.is_paused:
             return
-        record = DomainRun(self._domain, *resource).key_in(self._domain).read(self._before)
+        record = DomainRollout(self._domain, *resource).key_in(self._domain).read(self._before)
         has_completed = (
             record is not None
             and record.revision == job.revision

@@ -18,8 +18,8 @@ from controller.features.peers.review.revisions import MAX_VERSIONS, list_delive
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS
 from controller.fleet.rollouts.gates import find_site_revision
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.replica import Replica
@@ -122,7 +122,7 @@ class ImportReview:
     def _get_counted_collection(self, resource: Resource) -> str:
         """Returns the collection that counts an unlisted resource. A child's report on a rollout is not an edit."""
         is_report = (
-            resource.collection in RUN_COLLECTIONS
+            resource.collection in RECORD_COLLECTIONS
             and not self._dry_run.is_from_parent
             and resource not in self._dry_run.changed
         )

@@ -21,7 +21,7 @@ from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.log_rollback import rollback_record_key
 from controller.fleet.recovery import is_recovering
 from controller.fleet.revisions.edits import write_policy
-from controller.fleet.rollouts.runs import DomainRun, runs_in
+from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
 from controller.fleet.trust import trust_key, trust_on_path
 from controller.fleet.twin.hops import Hop, get_link_key
 from controller.readmodel.changes import Changes
@@ -34,7 +34,13 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1.records_pb2 import CertificateAuthority, LogRolledBack, PeerLink, RolloutRun, TrustReport
+from souverix.internal.v1.records_pb2 import (
+    CertificateAuthority,
+    DomainRolloutRecord,
+    LogRolledBack,
+    PeerLink,
+    TrustReport,
+)
 from souverix.v1.authority_pb2 import AuthorityRecord
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec
@@ -63,10 +69,10 @@ def draft(proposal: Proposal, action: str, zone: str) -> None:
         write_policy(proposal, owner, "p", spec, principal="user:test")
     elif action in ("start", "complete"):
         phase = "ROLLOUT_STATE_RUNNING" if action == "start" else "ROLLOUT_STATE_COMPLETED"
-        write(*DomainRun(owner, owner, "policies/p").key_in(owner), RolloutRun(state=phase))
+        write(*DomainRollout(owner, owner, "policies/p").key_in(owner), DomainRolloutRecord(state=phase))
     elif action == "wait":
-        run = DomainRun(owner, ROOT, "policies/p")
-        write(*run.key_in(owner), RolloutRun(waves=[{"ready": 1}]))
+        domain_rollout = DomainRollout(owner, ROOT, "policies/p")
+        write(*domain_rollout.key_in(owner), DomainRolloutRecord(waves=[{"ready": 1}]))
     elif action == "lifecycle":
         write(owner, f"nodes/{owner}-1", LIFECYCLE, LifecycleState(reason=str(state.next_offset)))
     elif action in ("rotate", "rotate root"):
@@ -167,17 +173,17 @@ def test_rollout_decisions(steps: Steps) -> None:
     nodes = LiveColumns(state, Changes(), lambda: NOW_MS)
     engine = Engine(state, root.name, nodes)
 
-    def decide(decider: Engine, run: DomainRun) -> object:
-        decision = decider.decide(run, origin, NOW_MS)
+    def decide(decider: Engine, domain_rollout: DomainRollout) -> object:
+        decision = decider.decide(domain_rollout, origin, NOW_MS)
         return decision and decision.update
 
     updates = {}
     for applied in run_steps(root, steps):
-        for run in [*engine.on_commit(applied), *engine.pop_stale_runs()]:
-            updates[run] = decide(engine, run)
+        for domain_rollout in [*engine.on_commit(applied), *engine.pop_stale_rollouts()]:
+            updates[domain_rollout] = decide(engine, domain_rollout)
         for domain in filter(engine.roles.manages_rollouts, state.authority.records):
-            for run in runs_in(state, domain):
-                assert updates.get(run) == decide(Engine(state, root.name, nodes), run)
+            for domain_rollout in domain_rollouts_in(state, domain):
+                assert updates.get(domain_rollout) == decide(Engine(state, root.name, nodes), domain_rollout)
 
 
 @given(STEPS)
@@ -191,7 +197,7 @@ def test_rollout_gauges(steps: Steps) -> None:
             f"{domain}/p"
             for domain in state.authority.records
             if state.authority.is_master_of_record(root.name, domain)
-            and (record := DomainRun(domain, domain, "policies/p").key_in(domain).read(state))
+            and (record := DomainRollout(domain, domain, "policies/p").key_in(domain).read(state))
             and record.state == ROLLOUT_STATE_RUNNING
         }
 
@@ -245,7 +251,7 @@ def test_maintenance_queues_every_node_under_its_authority(steps: Steps) -> None
 
 @given(generate_steps("policy", "wait", "complete"))
 @example(hand_back_and_take_over("wait"))
-def test_prefetch_plans_every_run_with_waiting_nodes(steps: Steps) -> None:
+def test_prefetch_plans_every_rollout_with_waiting_nodes(steps: Steps) -> None:
     root = root_controller()
     state, links = root.state, Mock(drift_corrector=Mock(withheld={}))
     prefetcher = prefetch.ReleasePrefetcher(mock_replica(root), links, Mock(downloads=0))
@@ -254,9 +260,9 @@ def test_prefetch_plans_every_run_with_waiting_nodes(steps: Steps) -> None:
         # The pass needs no event loop, because it only suspends between slices.
         list(prefetcher.run_pass().__await__())
         assert set(vars(prefetcher)["_plans"]) == {
-            run
+            domain_rollout
             for domain in state.authority.records
             if state.authority.is_master_of_record(root.name, domain)
-            for run in runs_in(state, domain)
-            if (record := run.key_in(domain).read(state)) and record.waves
+            for domain_rollout in domain_rollouts_in(state, domain)
+            if (record := domain_rollout.key_in(domain).read(state)) and record.waves
         }

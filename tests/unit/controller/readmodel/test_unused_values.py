@@ -12,7 +12,7 @@ from controller.features.rollouts.nodes import NodeClass, RolloutNodes
 from controller.features.rollouts.rollout import Rollout
 from controller.features.supply.sboms.pending_nodes import PendingNodes
 from controller.fleet.assignment.record import Assignment
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.supply.installed import InstalledComponent
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.grouping import Grouping
@@ -127,7 +127,7 @@ async def test_rollout_does_not_reuse_the_class_of_a_reassigned_code(
         return NodeClass(revision=assignment.steps[0].reason)
 
     monkeypatch.setattr("controller.features.rollouts.nodes._classify_for_job", classify)
-    rollout = Rollout(DomainRun(ROOT, ROOT, "jobs/j"), rollout_pb2.RolloutStrategy())
+    rollout = Rollout(DomainRollout(ROOT, ROOT, "jobs/j"), rollout_pb2.RolloutStrategy())
     nodes, snapshot = RolloutNodes(root_controller().state, rollout), Snapshot(columns, 0, {})
     nodes.classify(snapshot, ROWS)
     names = put_nodes(columns, 20)

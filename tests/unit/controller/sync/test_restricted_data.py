@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataRestricted
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.builder import BackupBuilder, BackupSources
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.rpc.restricted_data import check_reader
 from controller.sync.content import blobs
 from federation.events.aspects import INVENTORY
@@ -122,11 +122,11 @@ async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
     assert any("match no nodes in zone" in each for each in warnings) == (not count)
     spec = job_pb2.JobSpec(node_filter=text, action={"ping": {}})
     await place.stub.CreateJob(job_pb2.CreateJobRequest(domain=owner, job_id="r", spec=spec))
-    key = DomainRun("zone", owner, "jobs/r").key_in("zone")
-    await until(lambda: (run := key.read(place.state)) and run.waves, "the zone's counts")
-    run = key.read(place.state)
-    assert run is not None
-    assert sum(wave.deferred for wave in run.waves) == count
+    key = DomainRollout("zone", owner, "jobs/r").key_in("zone")
+    await until(lambda: (record := key.read(place.state)) and record.waves, "the zone's counts")
+    record = key.read(place.state)
+    assert record is not None
+    assert sum(wave.deferred for wave in record.waves) == count
 
 
 async def test_only_callers_in_the_domain_can_download_restricted_data(pair: Tree) -> None:

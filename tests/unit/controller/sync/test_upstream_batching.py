@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import pytest
 
 from controller.features.rollouts.counts import FAILED
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.sync.scheduler import TICK_S
 from federation.events.aspects import COMMAND, DELIVERY, NODE_ASSIGNMENT, REVOCATION
 from federation.events.identifiers import Key
@@ -22,7 +22,7 @@ from tools.lab.waiting import until
 
 T = TypeVar("T")
 
-RUN = DomainRun("zone", "global", "policies/app").key_in("zone")
+ROLLOUT_KEY = DomainRollout("zone", "global", "policies/app").key_in("zone")
 
 
 async def issue(controller: Controller, node: str = "zone", **fields: Any) -> Key:
@@ -97,22 +97,22 @@ async def test_revocation_is_not_delayed(busy: Tree, source: str, target: str) -
 async def test_rollout_steps_and_progress_are_batched(busy: Tree) -> None:
     step = Key("zone", "nodes/zone", NODE_ASSIGNMENT)
     await immediately(busy, busy["zone"].write(step, assignment_pb2.NodeAssignment(generation=1)))
-    await immediately(busy, busy["zone"].write(RUN, records_pb2.RolloutRun(waves=[{"updating": 1}])))
-    assert not any(busy["region"].body(*key) for key in (step, RUN))
+    await immediately(busy, busy["zone"].write(ROLLOUT_KEY, records_pb2.DomainRolloutRecord(waves=[{"updating": 1}])))
+    assert not any(busy["region"].body(*key) for key in (step, ROLLOUT_KEY))
 
     await busy["zone"].clock.advance(seconds=2 * TICK_S)
-    assert all(busy["global"].body(*key) for key in (step, RUN))
+    assert all(busy["global"].body(*key) for key in (step, ROLLOUT_KEY))
 
 
 async def test_rollout_record_that_needs_a_decision_is_not_delayed(busy: Tree) -> None:
     for record in (
-        records_pb2.RolloutRun(waves=[{"ready": 1}], needed=1),
-        records_pb2.RolloutRun(waves=[{"succeeded": 1}]),
-        records_pb2.RolloutRun(waves=[{"updating": 1}], uncovered=1),
-        *(records_pb2.RolloutRun(waves=[{state: 1}, {"updating": 1}]) for state in FAILED),
+        records_pb2.DomainRolloutRecord(waves=[{"ready": 1}], needed=1),
+        records_pb2.DomainRolloutRecord(waves=[{"succeeded": 1}]),
+        records_pb2.DomainRolloutRecord(waves=[{"updating": 1}], uncovered=1),
+        *(records_pb2.DomainRolloutRecord(waves=[{state: 1}, {"updating": 1}]) for state in FAILED),
     ):
-        await immediately(busy, busy["zone"].write(RUN, record))
-        assert busy["global"].body(*RUN) == record
+        await immediately(busy, busy["zone"].write(ROLLOUT_KEY, record))
+        assert busy["global"].body(*ROLLOUT_KEY) == record
 
 
 async def test_commands_from_upstream_and_their_results_are_not_delayed(busy: Tree) -> None:

@@ -22,7 +22,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import get_bundle_peer
 from controller.telemetry import catalogue
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
-from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
+from federation.events.aspects import DOMAIN_ROLLOUT, LINK_STATE, POLICY
 from federation.events.identifiers import Key
 from souverix.client import AsyncClient, Context
 from souverix.client.errors import ApiError
@@ -227,7 +227,7 @@ async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
     async def silent_domains() -> int:
         for _ in range(10):
             await top.clock.advance(seconds=1)
-        return ROLLOUT_RUN.require(top.state, "global", "runs/global.r").silent_domains
+        return DOMAIN_ROLLOUT.require(top.state, "global", "runs/global.r").silent_domains
 
     assert await silent_domains() == 1
     await retire(top, "zone")

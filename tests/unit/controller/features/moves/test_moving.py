@@ -13,7 +13,7 @@ from controller.features.moves import switch
 from controller.features.moves.progress import build_move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import exists, find_node_placement
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
@@ -76,8 +76,8 @@ async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
         await call(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
-    runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
-    await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
+    keys = [DomainRollout(each, each, "policies/sip").key_in(each) for each in domains]
+    await until(lambda: all((record := key.read(root.state)) and record.is_stable for key in keys))
     await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
     assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {"app"} == {"a", "zone"}
     await call(root, "StartMove", **MOVE)

@@ -1,4 +1,4 @@
-"""Tests which changes to a run record may wait."""
+"""Tests which changes to a rollout record may wait."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from controller.features.rollouts.coalescing import is_routine_progress
 from controller.features.rollouts.counts import ACTIVE, FAILED, NODE_STATES, Counts, count_nodes
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.verdict import explain_unfinished_wave
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.v1.rollout_pb2 import RolloutWave
 
-OLD = RolloutRun(waves=[Counts(ready=2, updating=2, succeeded=1)], used=2, needed=2, reason="4 left")
-NEW = RolloutRun(waves=[Counts(ready=1, soaking=2, succeeded=2)], used=2, needed=1, reason="3 left")
+OLD = DomainRolloutRecord(waves=[Counts(ready=2, updating=2, succeeded=1)], used=2, needed=2, reason="4 left")
+NEW = DomainRolloutRecord(waves=[Counts(ready=1, soaking=2, succeeded=2)], used=2, needed=1, reason="3 left")
 
 
 def test_nodes_that_advance_are_routine() -> None:
@@ -42,7 +42,7 @@ def test_nodes_that_advance_are_routine() -> None:
 )
 def test_any_other_change_is_not_routine(change: dict[str, Any]) -> None:
     record = deepcopy(NEW)
-    record.MergeFrom(RolloutRun(**change))
+    record.MergeFrom(DomainRolloutRecord(**change))
     assert not is_routine_progress(OLD, record)
 
 
@@ -53,7 +53,7 @@ STATES = st.sampled_from((*ACTIVE, "succeeded")) | st.sampled_from(NODE_STATES)
 def test_outdated_record_hides_no_failure_and_passes_no_wave(
     transitions: list[tuple[str, str]], is_soaking: bool, min_succeeded: int
 ) -> None:
-    old, new = (RolloutRun(is_stable=True, waves=[Counts(soaking=int(is_soaking))]) for _ in range(2))
+    old, new = (DomainRolloutRecord(is_stable=True, waves=[Counts(soaking=int(is_soaking))]) for _ in range(2))
     for states in transitions:
         for record, state in zip((old, new), states, strict=True):
             setattr(record.waves[0], state, getattr(record.waves[0], state) + 1)

@@ -10,21 +10,21 @@ from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.progress import MAX_CANARIES, advance_waves
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
-from controller.fleet.rollouts.runs import DomainRun
-from souverix.internal.v1.records_pb2 import RolloutRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
-def advanced(first: Counts, rest: Counts, wave: Any = None, **fields: Any) -> tuple[RolloutRun, bool]:
-    run = RolloutRun(waves=[first, rest], released_waves=1, **fields)
-    rollout = Rollout(DomainRun("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}]))
-    return run, advance_waves(run, rollout)
+def advanced(first: Counts, rest: Counts, wave: Any = None, **fields: Any) -> tuple[DomainRolloutRecord, bool]:
+    record = DomainRolloutRecord(waves=[first, rest], released_waves=1, **fields)
+    rollout = Rollout(DomainRollout("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}]))
+    return record, advance_waves(record, rollout)
 
 
 @pytest.mark.parametrize(("awaited", "released"), [(1, 1), (0, 2)])
 def test_a_wave_waits_only_for_reports_of_reachable_domains(awaited: int, released: int) -> None:
-    run, _ = advanced(Counts(succeeded=1, deferred=9), Counts(ready=5), silent_domains=1, awaited_domains=awaited)
-    assert run.released_waves == released
+    record, _ = advanced(Counts(succeeded=1, deferred=9), Counts(ready=5), silent_domains=1, awaited_domains=awaited)
+    assert record.released_waves == released
 
 
 @pytest.mark.parametrize(
@@ -41,19 +41,19 @@ def test_a_wave_waits_only_for_reports_of_reachable_domains(awaited: int, releas
 def test_without_evidence_a_revision_is_stable_only_when_all_nodes_have_it(
     rest: Counts, fields: Any, changes_nothing: bool, is_stable: bool
 ) -> None:
-    run, promotes = advanced(Counts(), rest, **fields)
-    assert (run.changes_nothing, promotes, run.released_waves) == (changes_nothing, is_stable, 1)
+    record, promotes = advanced(Counts(), rest, **fields)
+    assert (record.changes_nothing, promotes, record.released_waves) == (changes_nothing, is_stable, 1)
 
 
 def test_the_list_of_named_canaries_is_bounded() -> None:
     named = [f"n{number}" for number in range(MAX_CANARIES)]
-    run, _ = advanced(Counts(), Counts(ready=1), canaries=named, candidate={"node": "next", "wave": 1})
-    assert run.canaries == [*named[1:], "next"]
+    record, _ = advanced(Counts(), Counts(ready=1), canaries=named, candidate={"node": "next", "wave": 1})
+    assert record.canaries == [*named[1:], "next"]
 
 
 def test_unreachable_minimum_stalls_the_rollout_only_while_nodes_remain() -> None:
-    run, promotes = advanced(Counts(succeeded=1), Counts(ready=1), {"min_succeeded": 3}, has_changes=True)
-    assert (promotes, run.is_stalled, run.reason) == (False, True, "wave 1: 1 of 3 nodes updated")
+    record, promotes = advanced(Counts(succeeded=1), Counts(ready=1), {"min_succeeded": 3}, has_changes=True)
+    assert (promotes, record.is_stalled, record.reason) == (False, True, "wave 1: 1 of 3 nodes updated")
     assert advanced(Counts(succeeded=1), Counts(unchanged=1), {"min_succeeded": 3})[1]
 
 

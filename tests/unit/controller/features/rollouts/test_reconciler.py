@@ -18,7 +18,7 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_user_stop
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import timestamp
 from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
@@ -128,18 +128,18 @@ async def test_a_smaller_budget_applies_to_steps_that_replace_others(controller:
 
 
 async def test_queued_draft_writes_nothing_after_an_authority_transfer(controller: Controller) -> None:
-    replica, run = controller.replica, DomainRun(ROOT, ROOT, "policies/r1")
+    replica, domain_rollout = controller.replica, DomainRollout(ROOT, ROOT, "policies/r1")
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
         await start(controller)
         reconciler = RolloutReconciler(replica, Links(), controller.host.ledger_handover)
-        draft = await reconciler.reconcile(run)
+        draft = await reconciler.reconcile(domain_rollout)
     assert callable(draft)
     with patch.object(replica.state.authority, "is_master_of_record", return_value=False):
         await replica.journal().submit(draft)
-        assert run.key_in(ROOT).read(replica.state) is None
+        assert domain_rollout.key_in(ROOT).read(replica.state) is None
     await replica.journal().submit(draft)
-    assert run.key_in(ROOT).read(replica.state) is not None
+    assert domain_rollout.key_in(ROOT).read(replica.state) is not None
 
 
 # Waves and the canary.
@@ -553,7 +553,7 @@ async def test_new_leader_finds_active_steps_without_reading_every_stale_row(con
 
     with (
         patch.object(nodes, "refresh_slice", return_value=False),
-        patch.object(RolloutReconciler, "_reconcile_run", return_value=None),
+        patch.object(RolloutReconciler, "_reconcile_rollout", return_value=None),
         patch.object(RolloutReconciler, "_reconcile_node", return_value=None) as reconcile_node,
     ):
         nodes.columns.mark_stale(nodes.columns.column("present"))

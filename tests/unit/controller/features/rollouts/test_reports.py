@@ -13,7 +13,7 @@ import pytest
 
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formatting import enum_field_name
@@ -66,7 +66,7 @@ async def test_explanation_omits_a_deleted_domain(controller: Controller) -> Non
     lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
     await controller.stub.CreateDomain(lab)
     await start(controller)
-    part = DomainRun("lab", ROOT, "policies/r1").key_in("lab")
+    part = DomainRollout("lab", ROOT, "policies/r1").key_in("lab")
     await until(lambda: part.read(controller.replica.state) is not None)
     assert await domains() == [ROOT, "lab"]
     deletion = domain_pb2.DeleteDomainRequest(name="domains/lab")
@@ -188,7 +188,7 @@ async def test_a_completed_rollout_counts_a_new_node_without_a_write(controller:
     await start(controller)
     await update(controller, "n1")
     await until_shown(controller, COMPLETED)
-    key = DomainRun(ROOT, ROOT, "policies/r1").key_in(ROOT)
+    key = DomainRollout(ROOT, ROOT, "policies/r1").key_in(ROOT)
     record = key.read(controller.replica.state)
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="late"))
     await controller.clock.advance(seconds=5)

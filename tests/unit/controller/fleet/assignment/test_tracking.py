@@ -9,10 +9,10 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_job_step
 from controller.fleet.assignment.tracking import HEARTBEAT_RECHECK_MS, needs_tracking
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.v1 import command_pb2, connectivity_pb2
 from souverix.v1.connectivity_pb2 import LinkState
 from tests.federation_fixture import ROOT
@@ -53,9 +53,9 @@ def test_soak_ends_at_its_deadline_and_requires_a_heartbeat() -> None:
 def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_completed: bool) -> None:
     site = soaked()
     site.promote()
-    run = RolloutRun(target=site.node.record.steps[0].revision, has_completed=has_completed)
-    key = DomainRun(ROOT, ROOT, "policies/base").key_in(ROOT)
-    site.submit(lambda proposal: proposal.write(*key, run, principal="controller:root"))
+    record = DomainRolloutRecord(target=site.node.record.steps[0].revision, has_completed=has_completed)
+    key = DomainRollout(ROOT, ROOT, "policies/base").key_in(ROOT)
+    site.submit(lambda proposal: proposal.write(*key, record, principal="controller:root"))
     assert needs_tracking(serialize_outline(site.node.record), site.node.assignments) != has_completed
     site.report(V2, DOWN)
     assert site.state() is (StepPhase.SUCCEEDED if has_completed else StepPhase.STUCK)

@@ -14,7 +14,7 @@ from tests.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened
 
 
-def test_index_of_a_run_record_is_linear_in_its_domains() -> None:
+def test_index_of_a_rollout_record_is_linear_in_its_domains() -> None:
     def measure_bytes(domain_count: int) -> int:
         table = SubjectTable()
         for number in range(domain_count):
@@ -27,7 +27,7 @@ def test_index_of_a_run_record_is_linear_in_its_domains() -> None:
 async def test_only_the_owners_record_of_a_job_stays_in_memory(path: Path, log: Log) -> None:
     inherited, owned = "jobruns/parent.restart", f"jobruns/{ROOT}.restart"
     for subject in (inherited, owned):
-        log.write(subject, aspects.ROLLOUT_RUN, records_pb2.RolloutRun(revision="1"))
+        log.write(subject, aspects.DOMAIN_ROLLOUT, records_pb2.DomainRolloutRecord(revision="1"))
     for _ in ("replay", "restart"):
         opened = Opened(path, log, max_hot_subjects=0)
         await opened.open()

@@ -8,11 +8,17 @@ from typing import Any
 import pytest
 
 from controller.features.rollouts.counts import Counts
+from controller.features.rollouts.next_record import (
+    NextRecord,
+    RolloutTreeView,
+    mark_unreachable,
+    next_record,
+    read_tree_view,
+)
 from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.rollout import Rollout
-from controller.features.rollouts.run import NextRun, RolloutTreeView, mark_unreachable, next_run, read_tree_view
-from controller.fleet.rollouts.runs import DomainRun
-from souverix.internal.v1.records_pb2 import RolloutAccount, RolloutRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord, RolloutAccount
 from souverix.v1.rollout_pb2 import RolloutStrategy
 from tests.federation_fixture import ROOT, root_controller
 
@@ -31,23 +37,23 @@ class Tree:
     """The records of the domain "top" and its zones."""
 
     def __init__(self, **strategy: Any) -> None:
-        self.rollout = Rollout(DomainRun("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1")
-        self.top, self.zones = RolloutRun(), dict[str, RolloutRun]()
+        self.rollout = Rollout(DomainRollout("top", "top", "policies/p"), RolloutStrategy(**strategy), "1", "1")
+        self.top, self.zones = DomainRolloutRecord(), dict[str, DomainRolloutRecord]()
 
     def lead(
         self, own: LocalNodeSummary = NO_NODES, unreachable: tuple[str, ...] = (), holder: str = "top/1"
-    ) -> NextRun:
+    ) -> NextRecord:
         for zone in unreachable:
             mark_unreachable(self.zones[zone], self.rollout)
         around = RolloutTreeView(children=list(self.zones.values()), unreachable=unreachable)
-        result = next_run(self.top, holder, self.rollout, around, own)
+        result = next_record(self.top, holder, self.rollout, around, own)
         self.top = result.record
         return result
 
-    def report(self, zone: str, own: LocalNodeSummary, incarnation: int = 1) -> NextRun:
-        rollout = replace(self.rollout, run=self.rollout.run._replace(domain=zone))
-        before = self.zones.get(zone, RolloutRun())
-        result = next_run(before, f"{zone}/{incarnation}", rollout, RolloutTreeView(self.top, self.top), own)
+    def report(self, zone: str, own: LocalNodeSummary, incarnation: int = 1) -> NextRecord:
+        rollout = replace(self.rollout, domain_rollout=self.rollout.domain_rollout._replace(domain=zone))
+        before = self.zones.get(zone, DomainRolloutRecord())
+        result = next_record(before, f"{zone}/{incarnation}", rollout, RolloutTreeView(self.top, self.top), own)
         self.zones[zone] = result.record
         return result
 
@@ -63,14 +69,14 @@ def test_reduced_budget_also_applies_in_zones() -> None:
 
 def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     root = root_controller()
-    rollout = Rollout(DomainRun(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1")
+    rollout = Rollout(DomainRollout(ROOT, ROOT, "policies/p"), RolloutStrategy(max_unavailable=2), "1", "1")
     for zone in "ab":
         root.declare(zone, ROOT)
-    forged = RolloutRun(holder="b/1", upstream={"top/1": RolloutAccount(granted=2, returned=2)})
-    root.submit(lambda p: p.write(*rollout.run.key_in("a"), forged, principal="controller:a"))
-    before = RolloutRun(holder="top/1", downstream={"b/1": RolloutAccount(granted=2)})
+    forged = DomainRolloutRecord(holder="b/1", upstream={"top/1": RolloutAccount(granted=2, returned=2)})
+    root.submit(lambda p: p.write(*rollout.domain_rollout.key_in("a"), forged, principal="controller:a"))
+    before = DomainRolloutRecord(holder="top/1", downstream={"b/1": RolloutAccount(granted=2)})
     around = read_tree_view(root.state, rollout, ["b"])
-    assert next_run(before, "top/1", rollout, around, waiting(5)).slots == 0
+    assert next_record(before, "top/1", rollout, around, waiting(5)).slots == 0
 
 
 def test_disconnected_zone_keeps_its_slots_across_revisions_and_is_reported() -> None:

@@ -31,7 +31,7 @@ from controller.features.rollouts.counts import (
 )
 from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.progress import advance_waves, has_successful_canary, is_complete, set_state
-from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_rollout_record
 from controller.features.rollouts.sites import (
     describe_pending_sites,
     has_passed_in_a_site,
@@ -43,14 +43,14 @@ from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.features.rollouts.waits import merge_waits
 from controller.fleet.revisions.decisions import MAX_APPLIED_REVISIONS
 from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from controller.fleet.state_view import summarize_names
 from federation.events.identifiers import Origin
 from federation.state.name_collisions import find_domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
-from souverix.internal.v1.records_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 
 #: The maximum number of nodes or domains listed in a status message.
@@ -69,14 +69,14 @@ _HOLDER_REPLACED: Final = (
 class RolloutTreeView:
     """A domain's view of a rollout in the rest of the domain tree."""
 
-    #: The run records of the lead domain and the parent domain. Both are None in the lead domain.
-    lead_record: RolloutRun | None = None
-    parent: RolloutRun | None = None
+    #: The rollout records of the lead domain and the parent domain. Both are None in the lead domain.
+    lead_record: DomainRolloutRecord | None = None
+    parent: DomainRolloutRecord | None = None
     #: The records of the children that are not air-gapped sites, and the IDs of those that are.
-    children: Sequence[RolloutRun] = ()
+    children: Sequence[DomainRolloutRecord] = ()
     child_sites: Collection[str] = ()
     #: Set only in the owner domain: the last record of every site below it.
-    site_records: Mapping[str, RolloutRun] = field(default_factory=dict)
+    site_records: Mapping[str, DomainRolloutRecord] = field(default_factory=dict)
     #: The children that have not reported on the target, and how many of them are expected to report soon.
     unreported_children: Sequence[str] = ()
     awaited_count: int = 0
@@ -101,10 +101,10 @@ class AutomaticStop(NamedTuple):
     abort: bool = False
 
 
-class NextRun(NamedTuple):
-    """The result of `next_run`."""
+class NextRecord(NamedTuple):
+    """The result of `next_record`."""
 
-    record: RolloutRun
+    record: DomainRolloutRecord
     #: The number of slots available to the domain's own nodes.
     slots: int = 0
     #: Whether the domain is within its budget. It can be over budget after a transfer or a budget reduction.
@@ -117,22 +117,22 @@ class NextRun(NamedTuple):
     is_for_sites_only: bool = False
 
 
-def slot_holder_id(previous_run: RolloutRun, state: FederationState, domain: str, origin: Origin) -> str:
+def slot_holder_id(previous_record: DomainRolloutRecord, state: FederationState, domain: str, origin: Origin) -> str:
     """Returns the ID of a domain's slot holder: "{domain}/{controller}/{incarnation}/{first authority term}".
 
     A controller that regains authority becomes a new holder, because it may have returned slots without its parent
     learning of it.
 
     Args:
-        previous_run: The domain's stored run record. Its holder is kept if the controller and incarnation are
+        previous_record: The domain's stored rollout record. Its holder is kept if the controller and incarnation are
             unchanged.
         state: The committed state.
         domain: The domain that the slots belong to.
         origin: The domain's master-of-record and its log incarnation.
     """
     prefix = f"{domain}/{origin.controller}/{origin.incarnation}/"
-    if previous_run.holder.startswith(prefix):
-        return previous_run.holder
+    if previous_record.holder.startswith(prefix):
+        return previous_record.holder
     return f"{prefix}{state.authority.records[domain].term}"
 
 
@@ -142,11 +142,11 @@ def read_tree_view(
     """Reads the rollout records of the lead, parent and child domains. `unreachable` lists the disconnected child
     domains.
     """
-    run, tree = rollout.run, state.authority
-    child_sites = {child for child in tree.list_children(run.domain) if has_manual_link(tree, child)}
+    domain_rollout, tree = rollout.domain_rollout, state.authority
+    child_sites = {child for child in tree.list_children(domain_rollout.domain) if has_manual_link(tree, child)}
     children = {
-        child: read_run_record(state, run, child)
-        for child in tree.list_children(run.domain)
+        child: read_rollout_record(state, domain_rollout, child)
+        for child in tree.list_children(domain_rollout.domain)
         if child not in child_sites
     }
     for child, record in children.items():
@@ -164,11 +164,13 @@ def read_tree_view(
     ]
     target = rollout.history.target if rollout.history and rollout.is_lead else None
     return RolloutTreeView(
-        lead_record=None if rollout.is_lead else read_run_record(state, run, rollout.lead_domain),
-        parent=None if rollout.is_lead else read_run_record(state, run, tree.records[run.domain].parent),
+        lead_record=None if rollout.is_lead else read_rollout_record(state, domain_rollout, rollout.lead_domain),
+        parent=None
+        if rollout.is_lead
+        else read_rollout_record(state, domain_rollout, tree.records[domain_rollout.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
         child_sites=child_sites,
-        site_records=read_site_records(state, rollout) if run.is_owner and rollout.is_staged else {},
+        site_records=read_site_records(state, rollout) if domain_rollout.is_owner and rollout.is_staged else {},
         unreported_children=unreported_children,
         awaited_count=sum(
             name not in unreachable and not _has_aborted_locally(state, rollout, name, children[name])
@@ -176,22 +178,22 @@ def read_tree_view(
         ),
         unreachable=unreachable,
         retired=tree.retired,
-        is_hidden_by_collision=_is_hidden_by_collision(state, run),
+        is_hidden_by_collision=_is_hidden_by_collision(state, domain_rollout),
         blocker=_find_blocker(state, rollout) if rollout.is_lead else "",
         changed_release=why_release_changed(state, target) if target else "",
         has_partial_import=has_partial_import,
     )
 
 
-def _has_aborted_locally(state: FederationState, rollout: Rollout, child: str, record: RolloutRun) -> bool:
+def _has_aborted_locally(state: FederationState, rollout: Rollout, child: str, record: DomainRolloutRecord) -> bool:
     """Returns whether a child's record has another target because of a local abort, so that no report will follow."""
     if record.revision != rollout.revision:
         return False
-    in_child = read_rollout(state, rollout.run._replace(domain=child))
+    in_child = read_rollout(state, rollout.domain_rollout._replace(domain=child))
     return in_child is not None and any(stop.abort for stop in in_child.local_stops)
 
 
-def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
+def mark_unreachable(record: DomainRolloutRecord, rollout: Rollout) -> None:
     """Adjusts a copy of a disconnected domain's record, so that no wave waits for the domain."""
     defer_active_nodes(record.waves)
     record.awaited_domains = 0
@@ -202,24 +204,28 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
         record.needed = 0
 
 
-def next_run(
-    previous_run: RolloutRun, holder: str, rollout: Rollout, tree_view: RolloutTreeView, local_nodes: LocalNodeSummary
-) -> NextRun:
-    """Computes a domain's next run record and the resulting actions.
+def next_record(
+    previous_record: DomainRolloutRecord,
+    holder: str,
+    rollout: Rollout,
+    tree_view: RolloutTreeView,
+    local_nodes: LocalNodeSummary,
+) -> NextRecord:
+    """Computes a domain's next rollout record and the resulting actions.
 
     Args:
-        previous_run: The domain's stored run record.
+        previous_record: The domain's stored rollout record.
         holder: The domain's slot holder ID, from `slot_holder_id`.
         rollout: The rollout as the domain sees it.
         tree_view: The records of the lead, parent and child domains.
         local_nodes: A summary of the domain's own nodes.
     """
-    run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
-    _aggregate_counts(run, rollout, tree_view, local_nodes)
-    run.sample_failure = _sample_failure(previous_run, run, local_nodes)
-    stop = _stop_for_failures(previous_run, run, rollout, local_nodes)
-    was_updating = rollout.is_lead and previous_run.state in UPDATING
-    if previous_run.holder != holder and was_updating and rollout.is_staged:
+    record = DomainRolloutRecord(holder=holder, revision=rollout.revision, target=rollout.target)
+    _aggregate_counts(record, rollout, tree_view, local_nodes)
+    record.sample_failure = _sample_failure(previous_record, record, local_nodes)
+    stop = _stop_for_failures(previous_record, record, rollout, local_nodes)
+    was_updating = rollout.is_lead and previous_record.state in UPDATING
+    if previous_record.holder != holder and was_updating and rollout.is_staged:
         stop = stop or AutomaticStop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
     may_use_slots = not (
@@ -228,52 +234,54 @@ def next_run(
         or (tree_view.lead_record is not None and tree_view.lead_record.uncovered)
     )
     slots = _update_slot_accounts(
-        previous_run, run, rollout, tree_view, local_nodes if may_use_slots else local_nodes._replace(demand=0)
+        previous_record, record, rollout, tree_view, local_nodes if may_use_slots else local_nodes._replace(demand=0)
     )
     lead_record = tree_view.lead_record if rollout.is_staged else None
-    is_finished = _is_idle(run) and (lead_record is None or _is_idle(lead_record))
-    run.site_count = len(tree_view.child_sites) + sum(child.site_count for child in tree_view.children)
-    has_same_scope = rollout.matches_record(previous_run) and (run.site_count == previous_run.site_count)
-    if is_finished and has_same_scope and _is_idle(previous_run):
+    is_finished = _is_idle(record) and (lead_record is None or _is_idle(lead_record))
+    record.site_count = len(tree_view.child_sites) + sum(child.site_count for child in tree_view.children)
+    has_same_scope = rollout.matches_record(previous_record) and (record.site_count == previous_record.site_count)
+    if is_finished and has_same_scope and _is_idle(previous_record):
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
-        del run.waves[:]
-        run.waves.extend(previous_run.waves)
-    if not (rollout.run.is_owner or rollout.job):
-        run.applied_revisions.extend(_list_applied_revisions(previous_run, run, rollout))
-    update = NextRun(run, slots, may_use_slots and not run.uncovered, False, stop, is_finished)
-    return _lead(previous_run, update, rollout, tree_view) if rollout.is_lead else update
+        del record.waves[:]
+        record.waves.extend(previous_record.waves)
+    if not (rollout.domain_rollout.is_owner or rollout.job):
+        record.applied_revisions.extend(_list_applied_revisions(previous_record, record, rollout))
+    update = NextRecord(record, slots, may_use_slots and not record.uncovered, False, stop, is_finished)
+    return _lead(previous_record, update, rollout, tree_view) if rollout.is_lead else update
 
 
-def _list_applied_revisions(previous_run: RolloutRun, run: RolloutRun, rollout: Rollout) -> list[str]:
-    """Returns `RolloutRun.applied_revisions`.
+def _list_applied_revisions(
+    previous_record: DomainRolloutRecord, record: DomainRolloutRecord, rollout: Rollout
+) -> list[str]:
+    """Returns `DomainRolloutRecord.applied_revisions`.
 
     A revision that is not stable counts only once all nodes have it. A stable revision also counts in a subtree
     without nodes, because the nodes that join later start with it.
     """
-    is_on_some = count_nodes(run.waves, "succeeded", "unchanged", "overridden") > 0
-    is_on_all = not count_nodes(run.waves, *UNFINISHED, *FAILED)
+    is_on_some = count_nodes(record.waves, "succeeded", "unchanged", "overridden") > 0
+    is_on_all = not count_nodes(record.waves, *UNFINISHED, *FAILED)
     is_applied = (is_on_some or is_on_all) if rollout.is_stable else (is_on_some and is_on_all)
-    latest = [run.target] if run.target and is_applied else []
-    return list(dict.fromkeys([*latest, *previous_run.applied_revisions]))[:MAX_APPLIED_REVISIONS]
+    latest = [record.target] if record.target and is_applied else []
+    return list(dict.fromkeys([*latest, *previous_record.applied_revisions]))[:MAX_APPLIED_REVISIONS]
 
 
-def _is_idle(run: RolloutRun) -> bool:
+def _is_idle(record: DomainRolloutRecord) -> bool:
     """Returns whether a subtree has completed the rollout and has no outstanding slots, failures or blocked nodes."""
-    return is_complete(run) and not (has_slots(run) or count_nodes(run.waves, "failed", "blocked"))
+    return is_complete(record) and not (has_slots(record) or count_nodes(record.waves, "failed", "blocked"))
 
 
 def _aggregate_counts(
-    run: RolloutRun, rollout: Rollout, tree_view: RolloutTreeView, local_nodes: LocalNodeSummary
+    record: DomainRolloutRecord, rollout: Rollout, tree_view: RolloutTreeView, local_nodes: LocalNodeSummary
 ) -> None:
-    """Fills `run` with the combined counts of the domain's own nodes and its children."""
+    """Fills `record` with the combined counts of the domain's own nodes and its children."""
     reports = list(filter(rollout.matches_record, tree_view.children))
-    run.waves.extend(sum_by_wave([local_nodes.waves, *(report.waves for report in reports)]))
-    run.silent_domains = len(tree_view.unreported_children) + sum(report.silent_domains for report in reports)
-    run.awaited_domains = tree_view.awaited_count + sum(report.awaited_domains for report in reports)
-    run.has_changes = local_nodes.has_changes or any(report.has_changes for report in reports)
+    record.waves.extend(sum_by_wave([local_nodes.waves, *(report.waves for report in reports)]))
+    record.silent_domains = len(tree_view.unreported_children) + sum(report.silent_domains for report in reports)
+    record.awaited_domains = tree_view.awaited_count + sum(report.awaited_domains for report in reports)
+    record.has_changes = local_nodes.has_changes or any(report.has_changes for report in reports)
     waits = chain(local_nodes.waits, *(report.waits for report in reports))
-    run.waits.extend(merge_waits(waits, len(run.waves)))
-    run.is_stable = (
+    record.waits.extend(merge_waits(waits, len(record.waves)))
+    record.is_stable = (
         rollout.is_stable and not tree_view.unreported_children and all(report.is_stable for report in reports)
     )
     # A child that exceeds a limit stops the whole rollout, except in a site, where stops do not travel upstream.
@@ -282,134 +290,142 @@ def _aggregate_counts(
         for report in reports
         if rollout.site or not describe_exceeded_failure_limit(rollout.strategy, report.waves)
     )
-    run.failures = len(local_nodes.failed) + sum(count_nodes(report.waves, *FAILED) for report in reports_to_act_on)
-    run.failures_checksum = local_nodes.failures_checksum
+    record.failures = len(local_nodes.failed) + sum(count_nodes(report.waves, *FAILED) for report in reports_to_act_on)
+    record.failures_checksum = local_nodes.failures_checksum
     candidates = [
         candidate
         for candidate in (local_nodes.candidate, *(report.candidate for report in reports))
         if candidate and candidate.node
     ]
-    if candidates and not (rollout.is_stable or has_successful_canary(run, rollout)):
-        run.candidate.CopyFrom(
+    if candidates and not (rollout.is_stable or has_successful_canary(record, rollout)):
+        record.candidate.CopyFrom(
             min(candidates, key=lambda candidate: (candidate.is_unreachable, candidate.wave, candidate.node))
         )
 
 
-def _sample_failure(previous_run: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary) -> str:
+def _sample_failure(
+    previous_record: DomainRolloutRecord, record: DomainRolloutRecord, local_nodes: LocalNodeSummary
+) -> str:
     """Returns the example failure to record. To avoid extra writes, the example changes only with the revision or the
     set of failed nodes.
     """
-    if previous_run.revision != run.revision:
+    if previous_record.revision != record.revision:
         return local_nodes.sample_failure
-    if local_nodes.sample_failure and previous_run.failures_checksum != run.failures_checksum:
+    if local_nodes.sample_failure and previous_record.failures_checksum != record.failures_checksum:
         return local_nodes.sample_failure
-    return previous_run.sample_failure
+    return previous_record.sample_failure
 
 
 def _stop_for_failures(
-    previous_run: RolloutRun, run: RolloutRun, rollout: Rollout, local_nodes: LocalNodeSummary
+    previous_record: DomainRolloutRecord, record: DomainRolloutRecord, rollout: Rollout, local_nodes: LocalNodeSummary
 ) -> AutomaticStop | None:
     """Applies `on_failure` if a new failure exceeds a limit. Known failures do not stop a resumed rollout again."""
-    baseline = previous_run if rollout.matches_record(previous_run) else RolloutRun()
-    has_new_failure = run.failures > baseline.failures or (
-        run.failures == baseline.failures and run.failures_checksum != baseline.failures_checksum
+    baseline = previous_record if rollout.matches_record(previous_record) else DomainRolloutRecord()
+    has_new_failure = record.failures > baseline.failures or (
+        record.failures == baseline.failures and record.failures_checksum != baseline.failures_checksum
     )
-    reason = describe_exceeded_failure_limit(rollout.strategy, run.waves)
+    reason = describe_exceeded_failure_limit(rollout.strategy, record.waves)
     if rollout.is_aborted or not (has_new_failure and reason):
         return None
     if local_nodes.failed:
-        reason += f" ({summarize_names(local_nodes.failed, MAX_EXAMPLES)} in {rollout.run.domain})"
+        reason += f" ({summarize_names(local_nodes.failed, MAX_EXAMPLES)} in {rollout.domain_rollout.domain})"
     # Inside a site, only the top domain aborts. It would not see failures that a subdomain has already rolled back.
     if not (abort := aborts_on_failure(rollout.strategy) and (rollout.is_lead or not rollout.site)):
         reason += "; fix the cause and retry, abort, or resume to accept the failures"
-    return AutomaticStop(f"{run.target}/{run.failures}/{run.failures_checksum}", reason, abort)
+    return AutomaticStop(f"{record.target}/{record.failures}/{record.failures_checksum}", reason, abort)
 
 
 def _update_slot_accounts(
-    previous_run: RolloutRun,
-    run: RolloutRun,
+    previous_record: DomainRolloutRecord,
+    record: DomainRolloutRecord,
     rollout: Rollout,
     tree_view: RolloutTreeView,
     local_nodes: LocalNodeSummary,
 ) -> int:
     """Updates the slot accounts, and returns the number of slots available to the domain's own nodes."""
     parent, children = tree_view.parent, tree_view.children
-    if previous_run.holder == run.holder:
+    if previous_record.holder == record.holder:
         # A new holder starts without slots, because it may not know which ones are in use.
-        run.downstream.MergeFrom(previous_run.downstream)
+        record.downstream.MergeFrom(previous_record.downstream)
         if parent is not None:  # The parent of a new site takes its slots back.
-            run.upstream.MergeFrom(previous_run.upstream)
-    run.epoch = rollout.epoch if tree_view.lead_record is None else tree_view.lead_record.epoch
-    if run.epoch != previous_run.epoch:
-        write_off(run, parent, children)
-    reclaim_from_sites(run, tree_view.child_sites)
-    free_written_off(run, parent, children, tree_view.retired)
+            record.upstream.MergeFrom(previous_record.upstream)
+    record.epoch = rollout.epoch if tree_view.lead_record is None else tree_view.lead_record.epoch
+    if record.epoch != previous_record.epoch:
+        write_off(record, parent, children)
+    reclaim_from_sites(record, tree_view.child_sites)
+    free_written_off(record, parent, children, tree_view.retired)
     slots = rebalance_slots(
-        run,
+        record,
         parent,
         children,
         budget=disruption_budget(rollout.strategy),
         used=local_nodes.used,
         demand=local_nodes.demand,
     )
-    run.used = local_nodes.used + sum(child.used for child in children)
+    record.used = local_nodes.used + sum(child.used for child in children)
     reachable_holders = {child.holder for child in children if holder_domain(child.holder) not in tree_view.unreachable}
     unreachable_slot_holders = {
         holder_domain(holder)
-        for holder, account in run.downstream.items()
+        for holder, account in record.downstream.items()
         if outstanding_slots(account) and holder not in reachable_holders
     }
     unreachable_slot_holders.update(*(child.withholding_domains for child in children))
-    run.withholding_domains.extend(sorted(unreachable_slot_holders)[:MAX_EXAMPLES])
+    record.withholding_domains.extend(sorted(unreachable_slot_holders)[:MAX_EXAMPLES])
     return slots
 
 
-def _lead(previous_run: RolloutRun, update: NextRun, rollout: Rollout, tree_view: RolloutTreeView) -> NextRun:
+def _lead(
+    previous_record: DomainRolloutRecord, update: NextRecord, rollout: Rollout, tree_view: RolloutTreeView
+) -> NextRecord:
     """Sets the fields of `update.record` that only a lead domain maintains, and adds that domain's decisions."""
-    run, sites = update.record, tree_view.site_records
-    run.released_waves = rollout.initial_wave_count
-    if rollout.matches_record(previous_run):
-        run.released_waves = min(max(run.released_waves, previous_run.released_waves), len(run.waves))
-        run.changes_nothing = previous_run.changes_nothing
-        run.canaries.extend(previous_run.canaries)
+    record, sites = update.record, tree_view.site_records
+    record.released_waves = rollout.initial_wave_count
+    if rollout.matches_record(previous_record):
+        record.released_waves = min(max(record.released_waves, previous_record.released_waves), len(record.waves))
+        record.changes_nothing = previous_record.changes_nothing
+        record.canaries.extend(previous_record.canaries)
     if rollout.is_stable or rollout.skips_waves:
-        run.released_waves = len(run.waves)
+        record.released_waves = len(record.waves)
     # A policy's target is always approved, even while a later edit is waiting.
     is_unapproved = rollout.job and rollout.approval_blocker
     is_blocked = update.stop or rollout.is_paused or tree_view.changed_release or is_unapproved
     pending_sites = list_pending_sites(rollout, sites)
     if rollout.is_withheld:
-        run.reason = "the job is withheld from this site until it has passed all waves upstream"
+        record.reason = "the job is withheld from this site until it has passed all waves upstream"
     elif not (is_blocked or rollout.is_stable):
-        if tree_view.has_partial_import and rollout.site and not run.released_waves:
-            run.reason = _PARTIAL_IMPORT
-        elif sites and not (run.awaited_domains or count_nodes(run.waves, *NODE_STATES)):
-            is_untestable = not (pending_sites or run.silent_domains)
+        if tree_view.has_partial_import and rollout.site and not record.released_waves:
+            record.reason = _PARTIAL_IMPORT
+        elif sites and not (record.awaited_domains or count_nodes(record.waves, *NODE_STATES)):
+            is_untestable = not (pending_sites or record.silent_domains)
             should_promote = is_untestable or has_passed_in_a_site(rollout, sites)
             update = update._replace(should_promote=should_promote, is_for_sites_only=True)
         else:
-            update = update._replace(should_promote=advance_waves(run, rollout))
-    run.pending_sites = len(pending_sites)
+            update = update._replace(should_promote=advance_waves(record, rollout))
+    record.pending_sites = len(pending_sites)
     if pending_sites and (rollout.is_stable or update.is_for_sites_only):
-        run.reason = describe_pending_sites(rollout, pending_sites, sites)
-    set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
-    has_nodes = any(count_nodes(record.waves, *NODE_STATES) for record in (run, *sites.values()))
-    if rollout.job and run.state == ROLLOUT_STATE_COMPLETED and not has_nodes:
-        run.reason = "no node matched"
-    if (run.state, run.revision) == (previous_run.state, previous_run.revision):
-        run.state_time.CopyFrom(previous_run.state_time)
-    run.has_completed = is_complete(run) or (previous_run.has_completed and previous_run.target == run.target)
+        record.reason = describe_pending_sites(rollout, pending_sites, sites)
+    set_state(record, rollout, tree_view.blocker, tree_view.changed_release)
+    has_nodes = any(count_nodes(site_record.waves, *NODE_STATES) for site_record in (record, *sites.values()))
+    if rollout.job and record.state == ROLLOUT_STATE_COMPLETED and not has_nodes:
+        record.reason = "no node matched"
+    if (record.state, record.revision) == (previous_record.state, previous_record.revision):
+        record.state_time.CopyFrom(previous_record.state_time)
+    record.has_completed = is_complete(record) or (
+        previous_record.has_completed and previous_record.target == record.target
+    )
     return update
 
 
-def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
-    """Returns whether a domain ID collision hides the run's domain from a controller that grants its slots."""
+def _is_hidden_by_collision(state: FederationState, domain_rollout: DomainRollout) -> bool:
+    """Returns whether a domain ID collision hides the domain rollout's domain from a controller that grants its
+    slots.
+    """
     tree = state.authority
     return any(
         tree.is_master_of_record(controller, parent)
-        for parent, domain in pairwise(tree.get_path(run.domain) or ())
+        for parent, domain in pairwise(tree.get_path(domain_rollout.domain) or ())
         for link in find_domains_with_collision(state, f"domains/{domain}")
-        if tree.is_within(parent, link) and not tree.is_within(run.owner, domain)
+        if tree.is_within(parent, link) and not tree.is_within(domain_rollout.owner, domain)
         # Upstream of this link, the ID refers to the other domain, which won the collision.
         if state.controller not in tree.controllers_on_path(link)[1:]
         for controller in tree.controllers_on_path(link)[1:]
@@ -418,15 +434,15 @@ def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
 
 def _find_blocker(state: FederationState, rollout: Rollout) -> str:
     """Returns why nodes are waiting for a missing release, or an empty string."""
-    run = rollout.run
+    domain_rollout = rollout.domain_rollout
 
     def defers_nodes(domain: str) -> bool:
-        return count_nodes(read_run_record(state, run, domain).waves, "deferred") > 0
+        return count_nodes(read_rollout_record(state, domain_rollout, domain).waves, "deferred") > 0
 
-    if rollout.history and (target := rollout.history.target) and defers_nodes(run.domain):
-        descendants = list_connected_subtree(state.authority, run.domain)[1:]
+    if rollout.history and (target := rollout.history.target) and defers_nodes(domain_rollout.domain):
+        descendants = list_connected_subtree(state.authority, domain_rollout.domain)[1:]
         with_artifacts = (descendant for descendant in descendants if any(state.iter_subjects(descendant, "artifacts")))
-        for domain in (run.domain, *filter(defers_nodes, with_artifacts)):
+        for domain in (domain_rollout.domain, *filter(defers_nodes, with_artifacts)):
             if reason := explain_missing_release(state, target, domain):
                 return reason
     return ""
